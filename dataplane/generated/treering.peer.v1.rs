@@ -26,6 +26,9 @@ pub struct Stamp {
     /// HOST:PORT of the sender's peer port, or empty if it is unknown.
     #[prost(string, tag = "5")]
     pub address: ::prost::alloc::string::String,
+    /// The sender's version of the peer protocol. Versions up to 6 send 0.
+    #[prost(uint32, tag = "6")]
+    pub protocol: u32,
 }
 /// A point in the history of a node's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -26,7 +26,7 @@ pub use base::codec::{decode, encode};
 pub use base::error::MetaError;
 pub use base::observations::{Latencies, Outage};
 pub use group::handle::{CHANGE_TIMEOUT, Meta};
-pub use net::peers::PROTOCOL;
+pub use net::protocol::PROTOCOL;
 pub use recovery::Recovery;
 pub use state::limits::automatic_max;
 pub use state::{Address, Change, MetaState, Outcome, default_settings, metadata_source};

@@ -280,6 +280,7 @@ pub async fn serve_with(
         }
         never = rejoin_files::maintain(&own_admin.meta, identity, &settings.data) => match never {},
         () = meta.maintain_marks() => {}
+        never = crate::node::engine_format::maintain(meta.clone(), db.clone()) => match never {},
         () = credentials::reload(hangup, &certificates, tokens, &meta) => {}
         () = credentials::log_failures(&certificates) => {}
     }

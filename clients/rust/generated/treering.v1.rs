@@ -1605,6 +1605,14 @@ pub mod kv_client {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeRequest {
+    /// The cluster version to reach, usually the nodes' `NodeStatus.supported_version`.
+    #[prost(uint32, tag = "1")]
+    pub cluster_version: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {
     /// If true, the response describes only the responding node, and omits the keyspaces.
     #[prost(bool, tag = "1")]
@@ -1645,13 +1653,16 @@ pub struct StatusResponse {
     /// The latest events that the responding node has logged since it started, oldest first.
     #[prost(message, repeated, tag = "7")]
     pub events: ::prost::alloc::vec::Vec<ClusterEvent>,
-    /// True once `raft` keyspaces have transactions across partitions and change streams. Versions up
-    /// to 0.2.0 can then no longer join.
+    /// True if the cluster version is at least 3.
     #[prost(bool, tag = "8")]
     pub has_extended_raft: bool,
     /// Absent if the archive was never started.
     #[prost(message, optional, tag = "9")]
     pub archive: ::core::option::Option<ArchiveStatus>,
+    /// The cluster version, which decides the formats and features in use. 0 if the responding node
+    /// runs a release up to 0.3.0.
+    #[prost(uint32, tag = "10")]
+    pub cluster_version: u32,
 }
 /// A change of the nodes, the keyspaces or their health.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1748,6 +1759,10 @@ pub struct NodeStatus {
     /// True if the node starts no splits while it is the metadata leader (`--auto-split=false`).
     #[prost(bool, tag = "27")]
     pub is_auto_split_off: bool,
+    /// The newest cluster version that the node's binary supports. 0 if the node did not respond, or
+    /// if it or the responding node runs a release up to 0.3.0.
+    #[prost(uint32, tag = "28")]
+    pub supported_version: u32,
 }
 /// The automatic rebuild of a node's replicas on the other nodes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2822,6 +2837,127 @@ pub mod tablet_admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("treering.v1.TabletAdmin", "SetTablets"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated client implementations.
+pub mod upgrade_admin_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Ends a rolling upgrade, with the permissions and errors of Admin. Releases up to 0.3.0 respond
+    /// with UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct UpgradeAdminClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl UpgradeAdminClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> UpgradeAdminClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> UpgradeAdminClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            UpgradeAdminClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Raises the cluster version, after which no node can return to a release that lacks it. It fails
+        /// with FAILED_PRECONDITION unless every node responds and supports it. It is safe to repeat.
+        pub async fn finalize_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/treering.v1.UpgradeAdmin/FinalizeUpgrade",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("treering.v1.UpgradeAdmin", "FinalizeUpgrade"));
             self.inner.unary(req, path, codec).await
         }
     }

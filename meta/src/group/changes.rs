@@ -1,5 +1,5 @@
-//! The changes that the parts of a node commit: keyspaces and splits, and the records of the
-//! autoscaler and the archive.
+//! The changes that the parts of a node commit: keyspaces, splits, swaps, healing, the cluster
+//! version, and the records of the autoscaler and the archive.
 //!
 //! Only the leader creates updates of the autoscaler. It checks each against its latest state, and
 //! tags it with its term, so an update that outlives that term has no effect.
@@ -9,11 +9,7 @@
 
 use crate::base::error::MetaError;
 use crate::group::handle::{CHANGE_TIMEOUT, Meta};
-use crate::leader::autoscale_unsupported;
-use crate::net::peers::EXTENDED_RAFT_PROTOCOL;
-use crate::net::peers::SCALING_PROTOCOL;
 use crate::state::Outcome;
-use crate::state::features;
 use crate::state::limits;
 use crate::state::{Change, default_settings, released_tablets};
 use crate::storage::entry::Payload;
@@ -25,7 +21,10 @@ use treering_dataplane::keyspace_names::DEFAULT_KEYSPACE;
 use treering_replication::autoscale::{ConfigChange, Record, Update};
 use treering_replication::balance::initial_count;
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{ChangeRetention, Cluster, Command, FeatureCommand, Settings};
+use treering_replication::cluster::{
+    ChangeRetention, Cluster, ClusterVersion, Command, Feature, FeatureCommand, HealingCommand,
+    ReplicaSwap, Settings,
+};
 
 impl Meta {
     /// Returns the count for a new keyspace whose creator has not chosen one.
@@ -41,18 +40,19 @@ impl Meta {
         }
     }
 
-    /// Commits the founder's join, which creates the default keyspace.
+    /// Commits the founder's join, which creates the default keyspace and sets the newest version.
     pub async fn join_first(&self, join: Change) -> Result<(), MetaError> {
         let mut joined = (*self.state()).clone();
         // The leader reports why a join is invalid.
         joined.apply(&join);
         let tablets =
             self.initial_tablets_in(&joined.cluster, &default_settings(DEFAULT_KEYSPACE, 1));
-        self.propose_with_retry(Payload::FirstJoin { join, tablets }).await.map(drop)
+        let version = ClusterVersion::NEWEST;
+        self.propose_with_retry(Payload::FirstJoin { join, tablets, version }).await.map(drop)
     }
 
     /// Creates a keyspace, and returns whether this node serves it already. `is_fixed` is ignored
-    /// while a node may run 0.2.0, whose cluster state cannot store it.
+    /// while the cluster lacks splits.
     pub async fn create_keyspace(
         &self,
         settings: Settings,
@@ -62,7 +62,8 @@ impl Meta {
         if is_fixed && settings.can_split() {
             let command = FeatureCommand::CreateFixedKeyspace(settings.clone(), retention);
             let created = self.change_feature(command).await;
-            if retention.is_some() || !created.as_ref().is_err_and(features::is_unsupported) {
+            if !matches!(&created, Err(MetaError::Refused(it)) if *it == Feature::Splits.refusal())
+            {
                 return created;
             }
         }
@@ -73,9 +74,30 @@ impl Meta {
         self.change_keyspace(payload).await
     }
 
-    /// Returns whether every node supports splits. Only the leader knows all versions.
-    pub fn can_split(&self) -> bool {
-        self.state().cluster.has_extended_raft() || self.leader.all_support(EXTENDED_RAFT_PROTOCOL)
+    /// Like [`Meta::change`] of a keyspace. Returns whether this node serves the result already.
+    pub async fn change_feature(&self, command: FeatureCommand) -> Result<bool, MetaError> {
+        self.change_keyspace(Payload::Feature(command)).await
+    }
+
+    /// Raises the cluster version, and waits until every live node has stored it. It is refused
+    /// unless every node responds, and supports `version`.
+    pub async fn finalize_upgrade(&self, version: ClusterVersion) -> Result<(), MetaError> {
+        if self.state().cluster.version() >= version {
+            return Ok(());
+        }
+        // The leader repeats this check, but an older one could not even decode the proposal.
+        self.leader.check_raise(version).await?;
+        self.change_keyspace(Payload::raise(version)).await.map(drop)
+    }
+
+    /// Commits replica swaps, and waits until this node has applied them.
+    pub async fn swap_replicas(&self, swaps: Vec<ReplicaSwap>) -> Result<(), MetaError> {
+        self.commit_and_apply(Payload::Swaps(swaps)).await
+    }
+
+    /// Commits `command`, and waits until this node has applied it.
+    pub async fn heal(&self, command: HealingCommand) -> Result<(), MetaError> {
+        self.commit_and_apply(Payload::Heal(command)).await
     }
 
     /// Commits an automatic split, and waits until this node has applied it.
@@ -98,12 +120,7 @@ impl Meta {
     /// Changes the autoscaler's settings through the leader, and waits until this node has applied
     /// the change.
     pub async fn configure_autoscale(&self, change: ConfigChange) -> Result<(), MetaError> {
-        if self.has_leader() && self.leader_protocol() < SCALING_PROTOCOL {
-            return Err(autoscale_unsupported());
-        }
-        let (_, index) = self.propose_with_retry(Payload::ConfigureAutoscale(change)).await?;
-        self.await_applied(index).await;
-        Ok(())
+        self.commit_and_apply(Payload::ConfigureAutoscale(change)).await
     }
 
     /// Commits `update` if this node is the leader and the update follows the current revision. It
@@ -130,8 +147,6 @@ impl Meta {
 
     /// Commits `next` if its revision follows the current one, and returns whether it did. This
     /// node has then applied the log up to that decision.
-    ///
-    /// The first call extends Raft, and is refused unless every node supports that.
     pub async fn replace_archive(&self, next: Arc<ArchiveRecord>) -> Result<bool, MetaError> {
         let (outcome, index) = self.propose_with_retry(Payload::Archive(next)).await?;
         self.await_applied(index).await;
@@ -168,10 +183,10 @@ pub(crate) mod tests {
     async fn only_the_next_revision_is_stored_and_only_the_first_changes_the_state() {
         let directory = tempfile::tempdir().unwrap();
         let meta = single_node(&Db::open(directory.path(), Options::default()).unwrap()).await;
-        assert!(!meta.state().cluster.has_extended_raft());
+        assert_eq!(meta.state().cluster.version(), ClusterVersion::V1);
         assert!(meta.replace_archive(record(1, "/oak")).await.unwrap());
         let state = meta.state();
-        assert!(state.cluster.has_extended_raft());
+        assert_eq!(state.cluster.version(), ClusterVersion::V3);
         for (revision, target, current) in [
             (1, "/elm", "/oak"),
             (3, "/elm", "/oak"),
@@ -199,6 +214,7 @@ pub(crate) mod tests {
         let error = meta.replace_archive(record(1, "/oak")).await.unwrap_err();
         assert!(error.to_string().contains("later than 0.2.0"), "{error}");
         assert_eq!(meta.archive().revision, 0);
+        assert_eq!(meta.state().cluster.version(), ClusterVersion::V1);
         meta.stop().await;
     }
 }

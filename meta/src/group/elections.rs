@@ -13,7 +13,6 @@
 //! majority with its own vote. Among the candidates of a term, openraft elects the highest node id.
 
 use crate::group::handle::Meta;
-use crate::net::peers::CAMPAIGN_PROTOCOL;
 use crate::net::transport::request_campaign;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
@@ -22,6 +21,7 @@ use std::time::Duration;
 use treering_dataplane::base::stall::CallTracker;
 use treering_dataplane::base::wire::peer::HelloRequest;
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Feature;
 
 /// A voter that responds later to a pre-vote counts as one that would vote.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -120,7 +120,7 @@ impl Meta {
         let is_leader = state == openraft::ServerState::Leader && term > *last_term;
         let can_campaign = |node: NodeId| {
             node != self.node
-                && self.peers.contact(node).protocol >= CAMPAIGN_PROTOCOL
+                && self.peers.supports(node, Feature::Handover)
                 && !self.peers.fitness.impaired.lock().contains(&node)
                 // An isolated node may still be able to send.
                 && (self.is_isolated() || !self.peers.fitness.is_unreachable(node))
@@ -190,7 +190,7 @@ impl Meta {
         let is_able = |node: &NodeId| {
             let matched_index = matched.get(&node.0).copied().flatten().map(|it| it.index);
             *node != self.node
-                && self.peers.contact(*node).protocol >= CAMPAIGN_PROTOCOL
+                && self.peers.supports(*node, Feature::Handover)
                 && !self.peers.fitness.is_unreachable(*node)
                 && matched_index >= metrics.last_log_index
         };

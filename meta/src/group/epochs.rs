@@ -7,6 +7,7 @@
 use crate::group::handle::Meta;
 use crate::net::fitness::Fitness;
 use crate::net::peers::Peers;
+use crate::net::protocol::version_of;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -16,6 +17,7 @@ use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse};
 use treering_dataplane::base::wire::v1::StatusRequest;
 use treering_dataplane::net::status::fetch_status;
 use treering_replication::base::ids::{Epoch, NodeId};
+use treering_replication::cluster::Feature;
 
 /// How long a node delays its response to a `Hello` that waits for an epoch.
 const EPOCH_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -54,9 +56,9 @@ impl Meta {
 
     /// Returns the newest epoch that the sender of `hello` knows.
     pub async fn epoch_of(&self, hello: &HelloResponse) -> Option<Epoch> {
-        match hello.protocol {
-            0 => status_epoch(&self.peers, NodeId(hello.node)).await,
-            _ => Some(Epoch(hello.epoch)),
+        match version_of(hello.protocol).allows(Feature::ServedEpochs) {
+            false => status_epoch(&self.peers, NodeId(hello.node)).await,
+            true => Some(Epoch(hello.epoch)),
         }
     }
 
@@ -103,13 +105,13 @@ async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoc
     };
     let request = HelloRequest { await_epoch, ..HelloRequest::default() };
     let hello = peers.hello(node, request, limit).await.filter(|it| it.node == node.0)?;
-    match hello.protocol {
-        0 => status_epoch(peers, node).await,
-        _ => Some(Epoch(hello.served_epoch)),
+    match version_of(hello.protocol).allows(Feature::ServedEpochs) {
+        false => status_epoch(peers, node).await,
+        true => Some(Epoch(hello.served_epoch)),
     }
 }
 
-/// Returns the epoch of a node of protocol 0, which reports it only in its status.
+/// Returns the epoch of a node of 0.1.0, which reports it only in its status.
 async fn status_epoch(peers: &Peers, node: NodeId) -> Option<Epoch> {
     let request = StatusRequest { is_local: true, ..StatusRequest::default() };
     let status = fetch_status(peers.channel(node, None).ok()?, request);

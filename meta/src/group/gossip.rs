@@ -4,7 +4,7 @@
 use crate::base::observations::Latencies;
 use crate::group::handle::Meta;
 use crate::net::addresses::{from_place, to_place};
-use crate::net::peers::PROTOCOL;
+use crate::net::protocol::PROTOCOL;
 use crate::state::Address;
 use futures_util::future::join_all;
 use std::sync::Arc;

@@ -9,6 +9,7 @@ use crate::net::addresses::Addresses;
 use crate::net::fence::Fence;
 use crate::net::fitness::Fitness;
 use crate::net::peers::Peers;
+use crate::net::protocol::version_of;
 use crate::net::transport::{CALL_TIMEOUT, Network};
 use crate::state::{Address, MetaState};
 use crate::storage::entry::LogTypes;
@@ -353,7 +354,7 @@ impl Meta {
             raft_request::Request::Append(bytes) => {
                 let append: AppendEntriesRequest<LogTypes> = decode(&bytes)?;
                 let sender = NodeId(append.vote.leader_id().node_id);
-                self.peers.update(sender, |contact| contact.protocol = request.protocol);
+                self.peers.update(sender, |contact| contact.version = version_of(request.protocol));
                 let appended = self.raft.append_entries(append).await;
                 // A sender with an outdated vote is no longer the leader.
                 if !matches!(appended, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
@@ -371,8 +372,8 @@ impl Meta {
     }
 
     /// Keeps the Raft membership up to date whenever this node is the leader: chooses the voters,
-    /// and adds all other nodes as learners. Also completes a rolling upgrade. Runs until
-    /// Raft stops.
+    /// and adds all other nodes as learners. Also raises the cluster version to 3 once that is
+    /// possible. Runs until Raft stops.
     pub async fn maintain_voters(self) {
         let mut state = self.watch();
         loop {
@@ -386,9 +387,9 @@ impl Meta {
                 Ok(Err(error)) => tracing::debug!(error, "cannot change the metadata voters"),
                 Err(_) => tracing::debug!("a membership change timed out"),
             }
-            let finished = tokio::time::timeout(CHANGE_TIMEOUT, self.leader.finish_upgrade()).await;
-            if let Err(error) = finished.unwrap_or(Err(MetaError::NoLeader)) {
-                tracing::debug!(%error, "cannot enable the new features of raft keyspaces");
+            let raised = tokio::time::timeout(CHANGE_TIMEOUT, self.leader.raise_if_due()).await;
+            if let Err(error) = raised.unwrap_or(Err(MetaError::NoLeader)) {
+                tracing::debug!(%error, "cannot raise the cluster version");
             }
         }
     }

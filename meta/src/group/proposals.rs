@@ -5,11 +5,8 @@ use crate::base::error::MetaError;
 use crate::group::handle::{CHANGE_TIMEOUT, Meta};
 use crate::group::reports;
 use crate::leader::{CommitResult, RETRY_DELAY};
-use crate::net::peers::{EXTENDED_RAFT_PROTOCOL, HEALING_PROTOCOL, PROTOCOL, RAFT_PROTOCOL};
-use crate::state::features;
-use crate::state::healing;
+use crate::net::protocol::{PROTOCOL, decode_refusal, encode_refusal, version_of};
 use crate::state::limits;
-use crate::state::raft_keyspaces;
 use crate::state::{Change, Outcome};
 use crate::storage::entry::Payload;
 use bytes::Bytes;
@@ -19,25 +16,12 @@ use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
 use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Command, FeatureCommand, HealingCommand, ReplicaSwap};
+use treering_replication::cluster::{Command, Feature};
 
 /// How many times a proposal may be forwarded to a presumed leader.
 const HOPS_MAX: u32 = 3;
 /// A node whose log is stuck sends its proposals through the same peer for this long.
 const FORWARDER_ROTATION_S: u64 = 2;
-
-/// Returns the error for a proposal that a leader of version `protocol` must not receive.
-fn refusal_of(payload: &Payload, protocol: u32) -> Option<MetaError> {
-    match payload {
-        Payload::Change(it) if protocol < RAFT_PROTOCOL && raft_keyspaces::is_creation(it) => {
-            Some(MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()))
-        }
-        Payload::Feature(_) | Payload::Archive(_) if protocol < EXTENDED_RAFT_PROTOCOL => {
-            Some(features::unsupported())
-        }
-        _ => None,
-    }
-}
 
 impl Meta {
     /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
@@ -63,10 +47,6 @@ impl Meta {
     }
 
     /// Like [`Meta::change`] of a keyspace. Returns whether this node serves the result already.
-    pub async fn change_feature(&self, command: FeatureCommand) -> Result<bool, MetaError> {
-        self.change_keyspace(Payload::Feature(command)).await
-    }
-
     pub(crate) async fn change_keyspace(&self, payload: Payload) -> Result<bool, MetaError> {
         let (_, index) = self.propose_with_retry(payload).await?;
         self.await_effect(index, true).await;
@@ -87,24 +67,9 @@ impl Meta {
         }
     }
 
-    /// Commits replica swaps. Fails while any node runs a version that cannot apply them.
-    pub async fn swap_replicas(&self, swaps: Vec<ReplicaSwap>) -> Result<(), MetaError> {
-        self.commit_and_apply(Payload::Swaps(swaps)).await
-    }
-
     /// Commits `payload` through the leader, and waits until this node has applied it.
     pub(crate) async fn commit_and_apply(&self, payload: Payload) -> Result<(), MetaError> {
         let (_, index) = self.propose_with_retry(payload).await?;
-        self.await_applied(index).await;
-        Ok(())
-    }
-
-    /// Commits `command` through the leader, and waits until this node has applied it.
-    pub async fn heal(&self, command: HealingCommand) -> Result<(), MetaError> {
-        if self.has_leader() && self.leader_protocol() < HEALING_PROTOCOL {
-            return Err(healing::unsupported());
-        }
-        let (_, index) = self.propose_with_retry(Payload::Heal(command)).await?;
         self.await_applied(index).await;
         Ok(())
     }
@@ -115,8 +80,8 @@ impl Meta {
         while let Some(commands) = reports::receive(&mut queue).await {
             let (reports, others): (Vec<_>, _) = commands.into_iter().partition(Command::is_report);
             let reports = reports::coalesce(reports, &self.state().cluster);
-            let (batch, singles) = match self.leader_protocol() {
-                1.. if !reports.is_empty() => (Some(Payload::Reports(reports)), others),
+            let (batch, singles) = match self.leader_supports(Feature::BatchedReports) {
+                true if !reports.is_empty() => (Some(Payload::Reports(reports)), others),
                 _ => (None, [reports, others].concat()),
             };
             let singles = singles.into_iter().map(Change::Command).map(Payload::Change);
@@ -174,13 +139,9 @@ impl Meta {
         others.get(slot.checked_rem(others.len() as u64)? as usize).copied()
     }
 
-    /// Returns the protocol version of the leader, or 0 if it is unknown.
-    pub(crate) fn leader_protocol(&self) -> u32 {
-        match self.proposal_target() {
-            Some(leader) if leader == self.node => PROTOCOL,
-            Some(leader) => self.peers.contact(leader).protocol,
-            None => 0,
-        }
+    /// Returns whether the target of proposals is known to support `feature`.
+    fn leader_supports(&self, feature: Feature) -> bool {
+        self.proposal_target().is_some_and(|it| it == self.node || self.peers.supports(it, feature))
     }
 
     /// Proposes `payload`, and retries while there is no leader.
@@ -202,7 +163,7 @@ impl Meta {
         if leader == self.node {
             let is_blocked = || self.lacks_space();
             return tokio::select! {
-                committed = self.leader.commit(payload, protocol) => committed,
+                committed = self.leader.commit(payload, version_of(protocol)) => committed,
                 // The entry cannot be written; the caller retries with the next leader. After a
                 // stall, in contrast, the entry may still commit.
                 () = poll_until(RETRY_DELAY, is_blocked) => Err(MetaError::NoLeader),
@@ -211,13 +172,15 @@ impl Meta {
         if hops >= HOPS_MAX {
             return Err(MetaError::NoLeader);
         }
-        if let Some(refusal) = refusal_of(&payload, self.leader_protocol()) {
+        let feature = payload.feature();
+        if let Some(feature) = feature.filter(|it| !self.leader_supports(*it)) {
             // The version of the leader is known only once it has sent an append.
+            let refusal = MetaError::Refused(feature.refusal());
             return Err(if self.has_leader() { refusal } else { MetaError::NoLeader });
         }
-        if self.leader_protocol() == 0 {
-            // A leader of protocol 0 checks no limits and cannot decode a batch.
-            let Payload::Change(change) = &payload else { return Err(MetaError::NoLeader) };
+        if let Payload::Change(change) = &payload
+            && !self.leader_supports(Feature::MetadataLimits)
+        {
             limits::check(&self.state(), change).map_err(MetaError::Refused)?;
         }
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
@@ -238,8 +201,10 @@ impl Meta {
             // A leader with a stalled disk may never respond.
             () = poll_until(RETRY_DELAY, is_replaced) => return Err(MetaError::NoLeader),
         };
-        let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
-        outcome.into_result().map(|outcome| (outcome, response.index))
+        match decode(&response.outcome).ok_or(MetaError::NoLeader)? {
+            Outcome::Refused(reason) => Err(MetaError::Refused(decode_refusal(reason, feature))),
+            outcome => Ok((outcome, response.index)),
+        }
     }
 
     /// Checks that `node` does not respond. Removing a node as dead loses the data that only it
@@ -287,7 +252,9 @@ impl Meta {
         let proposed = tokio::time::timeout(CHANGE_TIMEOUT, proposing).await;
         let (outcome, index) = match proposed.unwrap_or(Err(MetaError::NoLeader)) {
             Ok(proposed) => proposed,
-            Err(MetaError::Refused(reason)) => (Outcome::Refused(reason), 0),
+            Err(MetaError::Refused(reason)) => {
+                (Outcome::Refused(encode_refusal(reason, request.protocol)), 0)
+            }
             Err(MetaError::NoLeader) => return None,
         };
         Some(ProposeResponse { outcome: Bytes::from(encode(&outcome)), index })

@@ -1,14 +1,11 @@
 //! The Raft leader's handling of proposals: checks them against the limits, and commits them.
 
+mod compat;
+mod versions;
 pub(crate) mod voters;
 
 use crate::base::error::MetaError;
-use crate::leader::voters::Voters;
-use crate::net::peers::{
-    EXTENDED_RAFT_PROTOCOL, HEALING_PROTOCOL, Peers, RAFT_PROTOCOL, SCALING_PROTOCOL,
-};
-use crate::state::features;
-use crate::state::healing;
+use crate::net::peers::Peers;
 use crate::state::limits;
 use crate::state::raft_keyspaces;
 use crate::state::{Change, MetaState, Outcome};
@@ -19,18 +16,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, watch};
-use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::thread_safe::thread_safe;
 use treering_replication::autoscale::{ConfigChange, Phase, Record, Update};
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Cluster, Command, FeatureCommand};
+use treering_replication::cluster::{Cluster, ClusterVersion, Command, Feature};
+use voters::Voters;
 
 /// Pause between two attempts to reach a leader.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How often a leader waits for [`RETRY_DELAY`] to learn the version of every node.
-const VERSION_POLL_COUNT: u32 = 40;
-/// How long a leader waits until every node has either reported its version or become unreachable.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(4);
 /// The weight of a provisioned node that asks to join with weight 0.
 const FALLBACK_WEIGHT: u32 = 100;
 
@@ -39,14 +32,6 @@ pub(crate) const PLAN_IS_OUTDATED: &str =
 
 /// The outcome of a committed entry, and its index in the log.
 pub(crate) type CommitResult = Result<(Outcome, u64), MetaError>;
-
-pub(crate) fn autoscale_unsupported() -> MetaError {
-    MetaError::Refused(
-        "autoscaling requires every node to run a version later than 0.1.0, and some are down or \
-         older; start or upgrade them"
-            .to_owned(),
-    )
-}
 
 /// Appends entries and membership changes while this node is the leader. On any other node its
 /// methods change nothing.
@@ -68,9 +53,13 @@ pub(crate) struct Leader {
 thread_safe!(Leader { node, raft, log, peers, state, autoscale, change_lock, tablet_lock });
 
 impl Leader {
-    /// Commits and applies a proposal. `protocol` is that of its proposer. Waits indefinitely if
-    /// there is no quorum.
-    pub(crate) async fn commit(&self, payload: Payload, protocol: u32) -> CommitResult {
+    /// Commits and applies a proposal, whose proposer supports the version `supported`. Waits
+    /// indefinitely if there is no quorum.
+    pub(crate) async fn commit(&self, payload: Payload, supported: ClusterVersion) -> CommitResult {
+        // Reports have a form that every release understands.
+        if let Some(feature) = payload.feature().filter(|it| *it != Feature::BatchedReports) {
+            self.await_feature(feature).await?;
+        }
         let _guards = match &payload {
             Payload::Change(change) if raft_keyspaces::dead_node(change).is_some() => {
                 (Some(self.tablet_lock.write().await), None)
@@ -79,15 +68,9 @@ impl Leader {
         };
         let mut change = match payload {
             Payload::Reports(reports) => return self.commit_reports(reports).await,
-            Payload::Swaps(_) if !self.all_support(SCALING_PROTOCOL) => {
-                return Err(MetaError::Refused(
-                    "some nodes are down or run an older version; start or upgrade them".to_owned(),
-                ));
-            }
-            Payload::Swaps(_) => return self.write(payload).await,
-            Payload::Heal(_) => return self.commit_healing(payload).await,
-            Payload::Feature(command) => return self.commit_feature(command).await,
-            Payload::Archive(_) => return self.commit_archive(payload).await,
+            Payload::Swaps(_) | Payload::Archive(_) => return self.write(payload).await,
+            Payload::Heal(_) | Payload::Feature(_) => return self.commit_checked(payload).await,
+            Payload::Raise(version) => return self.raise(version.max(ClusterVersion::V3)).await,
             Payload::ConfigureAutoscale(change) => return self.configure_autoscale(&change).await,
             Payload::Autoscale { .. } | Payload::Recover(_) => {
                 let reason = "only the leader can create this kind of entry";
@@ -108,28 +91,11 @@ impl Leader {
         let (term, state) = self.latest_state().await?;
         if removed_node.is_some_and(|node| state.was_removed(node)) {
             // This is a retry. A leader that commits its own removal may exit before it responds.
-            let applied = self.raft.metrics().borrow().last_applied;
-            return Ok((Outcome::Done, applied.map_or(0, |it| it.index)));
+            return Ok((Outcome::Done, self.applied_index()));
         }
         limits::check(&state, &change).map_err(MetaError::Refused)?;
-        raft_keyspaces::check(&state, &change, protocol >= RAFT_PROTOCOL)
-            .map_err(MetaError::Refused)?;
-        healing::check_join(&state, &change, protocol)?;
-        features::check_join(&state, &change, protocol)?;
-        if let Change::Command(Command::CreateKeyspace(settings)) = &change
-            && settings.uses_consensus()
-        {
-            let is_extended = state.cluster.has_extended_raft();
-            // In both cases every node has been checked, even those that are down now.
-            let is_checked = is_extended || raft_keyspaces::of(&state.cluster).next().is_some();
-            if !is_checked && !self.await_support(RAFT_PROTOCOL).await {
-                return Err(MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()));
-            }
-            if is_extended || self.all_support(EXTENDED_RAFT_PROTOCOL) {
-                let command = FeatureCommand::CreateKeyspace(settings.clone(), None);
-                return self.write(Payload::Feature(command)).await;
-            }
-        }
+        versions::check_join(&state, &change, supported).map_err(MetaError::Refused)?;
+        raft_keyspaces::check(&state, &change).map_err(MetaError::Refused)?;
         self.adapt_join(term, &state, &mut change).await?;
         if let Some(node) = removed_node {
             self.demote(node, &state, &change).await?;
@@ -137,72 +103,21 @@ impl Leader {
         self.write(Payload::Change(change)).await
     }
 
-    async fn commit_healing(&self, payload: Payload) -> CommitResult {
-        let is_unknown = |node| {
-            self.peers.contact(node).protocol == 0 && self.peers.fitness.is_unreachable(node)
-        };
-        let is_supported = || self.all_support_except(HEALING_PROTOCOL, is_unknown);
-        // A node that has just failed or joined needs a moment to become unreachable or known. The
-        // verdict follows under the lock, which excludes joins.
-        let _ = tokio::time::timeout(VERSION_TIMEOUT, poll_until(RETRY_DELAY, is_supported)).await;
-        let _guard = self.change_lock.lock().await;
-        self.latest_state().await?;
-        match is_supported() {
-            true => self.write(payload).await,
-            false => Err(healing::unsupported()),
-        }
-    }
-
-    async fn commit_feature(&self, command: FeatureCommand) -> CommitResult {
+    /// Commits an entry under the lock that excludes joins and other checked changes.
+    async fn commit_checked(&self, payload: Payload) -> CommitResult {
         let _guard = self.change_lock.lock().await;
         let (_, state) = self.latest_state().await?;
-        limits::check_feature(&state.cluster, &command).map_err(MetaError::Refused)?;
-        match state.cluster.has_extended_raft() || self.await_support(EXTENDED_RAFT_PROTOCOL).await
-        {
-            true => self.write(Payload::Feature(command)).await,
-            false => Err(features::unsupported()),
-        }
-    }
-
-    async fn commit_archive(&self, payload: Payload) -> CommitResult {
-        if !self.state.borrow().cluster.has_extended_raft() {
-            self.commit_feature(FeatureCommand::ExtendRaft).await?;
+        if let Payload::Feature(command) = &payload {
+            limits::check_feature(&state.cluster, command).map_err(MetaError::Refused)?;
         }
         self.write(payload).await
     }
 
-    /// Gives existing raft keyspaces the features that 0.2.0 lacks, once all nodes are upgraded.
-    pub(crate) async fn finish_upgrade(&self) -> Result<(), MetaError> {
-        let state = self.state.borrow().clone();
-        if !state.cluster.has_extended_raft()
-            && raft_keyspaces::of(&state.cluster).next().is_some()
-            && self.all_support(EXTENDED_RAFT_PROTOCOL)
-        {
-            // This checks the versions again, under the lock that excludes joins.
-            self.commit_feature(FeatureCommand::ExtendRaft).await?;
-        }
-        Ok(())
+    fn applied_index(&self) -> u64 {
+        self.raft.metrics().borrow().last_applied.map_or(0, |it| it.index)
     }
 
-    /// Returns whether every node supports `protocol`. A node that has just joined may need a
-    /// moment to report its version. Requires the change lock.
-    async fn await_support(&self, protocol: u32) -> bool {
-        for _ in 0..VERSION_POLL_COUNT {
-            if self.all_support(protocol) {
-                return true;
-            }
-            // This adds the nodes that have joined to the group, which otherwise needs the lock.
-            let state = self.state.borrow().clone();
-            if let Err(error) = self.voters().maintain(&state).await {
-                tracing::debug!(error, "cannot change the metadata voters");
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        false
-    }
-
-    /// Commits a recovery if `is_confirmed` holds for the cluster that it applies to. That cluster
-    /// must have a raft keyspace, which proves that every node can apply the entry.
+    /// Commits a recovery if `is_confirmed` holds for the cluster that it applies to.
     pub(crate) async fn recover(
         &self,
         dead: &BTreeSet<NodeId>,
@@ -220,12 +135,7 @@ impl Leader {
         if self.peers.take_rejected_batch() {
             // An older node cannot decode a batched entry. Purging the log makes it catch up from a
             // snapshot instead.
-            let applied_index = self
-                .raft
-                .metrics()
-                .borrow()
-                .last_applied
-                .map_or(0, |last_log_id| last_log_id.index);
+            let applied_index = self.applied_index();
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
             self.raft
                 .trigger()
@@ -301,7 +211,7 @@ impl Leader {
                 "a batched log entry may contain only progress reports".to_owned(),
             ));
         }
-        if self.all_support(1) {
+        if self.allows(Feature::BatchedReports) {
             return self.write(Payload::Reports(reports)).await;
         }
         // Each entry is synced separately. Writing them one at a time lets heartbeats go out in
@@ -364,36 +274,14 @@ impl Leader {
         if update.record.revision != current.revision + 1 {
             return Err(MetaError::Refused("the autoscaler's state has changed".to_owned()));
         }
-        // A new leader cannot learn the version of a node that is down, and must still be able to
-        // cancel a drain or to clean up a provisioned node that has crashed.
-        let members = current.step.iter().flat_map(|step| &step.members);
-        let is_provisioned = |node: NodeId| {
-            let address = state.addresses.get(&node).map(|address| &address.peer);
-            members.clone().any(|member| Some(&member.machine.peer_address) == address)
-        };
-        let is_exempt = |node: NodeId| node.0 <= current.last_checked_node || is_provisioned(node);
-        if !self.all_support_except(SCALING_PROTOCOL, is_exempt) {
-            return Err(autoscale_unsupported());
-        }
         let last_node = state.addresses.keys().next_back().map_or(0, |node| node.0);
         update.record.last_checked_node = last_node.max(current.last_checked_node);
         self.write(Payload::Autoscale { term, update: Box::new(update) }).await
     }
 
-    pub(crate) fn all_support(&self, protocol: u32) -> bool {
-        self.all_support_except(protocol, |_| false)
-    }
-
-    fn all_support_except(&self, protocol: u32, is_exempt: impl Fn(NodeId) -> bool) -> bool {
-        let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
-        let state = self.state.borrow().clone();
-        let members = membership.nodes().map(|(id, _)| NodeId(*id));
-        let mut nodes =
-            members.chain(state.addresses.keys().copied()).filter(|node| !is_exempt(*node));
-        nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= protocol)
-    }
-
+    /// Appends an entry, unless the cluster lacks its feature, and waits until it is applied.
     async fn write(&self, payload: Payload) -> CommitResult {
+        self.check_feature(&payload)?;
         let response = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
         response.data.into_result().map(|outcome| (outcome, response.log_id.index))
     }

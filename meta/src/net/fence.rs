@@ -3,12 +3,15 @@
 //! - old voters, whose [`Generation`] a recovery has ended;
 //! - stale copies, whose disk lacks a progress mark (see [`Marks`]);
 //! - duplicates, which are not at the node's address. That address changes only after the old one
-//!   has stopped responding.
+//!   has stopped responding;
+//! - binaries that do not support the cluster version. A node that stops before it has stored a
+//!   raise can still start on its old release.
 //!
 //! Every Raft message, proposal, link and `Hello` carries a [`Stamp`] that describes the sending
 //! process. Nodes of the first release send none.
 
 use crate::net::addresses::Addresses;
+use crate::net::protocol::{PROTOCOL, version_of};
 use crate::state::MetaState;
 use crate::state::generation::Generation;
 use crate::storage::marks::Marks;
@@ -17,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 use treering_dataplane::base::wire::peer::Stamp;
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::{ClusterVersion, Feature};
 
 /// Stamps this node's messages, and checks the stamps of its peers.
 pub struct Fence {
@@ -45,6 +49,10 @@ impl Fence {
         Generation::of(self.state.borrow().cluster.epoch()).0
     }
 
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
+        self.state.borrow().cluster.version()
+    }
+
     /// Returns the stamp for this node's next message.
     pub fn stamp(&self) -> Stamp {
         Stamp {
@@ -53,6 +61,7 @@ impl Fence {
             run: self.marks.run,
             history: self.marks.history(),
             address: self.address.clone(),
+            protocol: PROTOCOL,
         }
     }
 
@@ -65,7 +74,9 @@ impl Fence {
 
     /// Returns true if messages with this stamp may take effect, and if so records its progress.
     pub fn admit(&self, stamp: Option<&Stamp>) -> bool {
-        if self.is_outdated(stamp) || self.marks.is_stale(stamp) {
+        let (required, protocol) = (self.cluster_version(), stamp.map_or(0, |it| it.protocol));
+        let is_too_old = required.allows(Feature::Fencing) && version_of(protocol) < required;
+        if is_too_old || self.is_outdated(stamp) || self.marks.is_stale(stamp) {
             return false;
         }
         let Some(stamp) = stamp else { return true };

@@ -4,4 +4,5 @@ pub(crate) mod addresses;
 pub(crate) mod fence;
 pub(crate) mod fitness;
 pub(crate) mod peers;
+pub(crate) mod protocol;
 pub(crate) mod transport;

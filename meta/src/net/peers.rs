@@ -1,5 +1,5 @@
-//! Connections to the other members of the metadata Raft group, with each member's protocol version
-//! and liveness.
+//! Connections to the other members of the metadata Raft group, with each member's version and
+//! liveness.
 //!
 //! Connections outlive openraft's replication streams, which are rebuilt at every membership
 //! change. On a high-latency link, a handshake takes longer than several heartbeat intervals.
@@ -24,40 +24,18 @@ use treering_dataplane::base::wire::peer::peer_client::PeerClient;
 use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse};
 use treering_dataplane::net::dial::{Dialer, Route};
 use treering_replication::base::ids::NodeId;
-
-/// The version of the peer protocol that this build reports.
-///
-/// - 0: the first release, which reports no version.
-/// - 1: adds batched log entries and the epochs in `Hello`.
-/// - 2: adds stamps and recovery.
-/// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
-/// - 4: adds the `raft` engine.
-/// - 5: adds the request to campaign, exclusions, maintenance and relayed calls.
-/// - 6: adds transactions across partitions, change streams, the archive and tablet splits.
-pub const PROTOCOL: u32 = 6;
-/// The first version that can apply a `FeatureCommand`.
-pub(crate) const EXTENDED_RAFT_PROTOCOL: u32 = 6;
-/// The first version that campaigns on request.
-pub(crate) const CAMPAIGN_PROTOCOL: u32 = 5;
-/// The first version that can apply exclusions and maintenance modes.
-pub(crate) const HEALING_PROTOCOL: u32 = 5;
-/// The first version that has the `raft` engine.
-pub(crate) const RAFT_PROTOCOL: u32 = 4;
-/// The first version that can apply replica swaps and autoscaler steps.
-pub(crate) const SCALING_PROTOCOL: u32 = 3;
-/// The first version that fences the old voters after a recovery.
-pub(crate) const RECOVERY_PROTOCOL: u32 = 2;
+use treering_replication::cluster::{ClusterVersion, Feature};
 
 /// The heartbeats per second that the leader sends to all learners together.
 const LEARNER_HEARTBEATS_PER_S: u32 = 16;
 /// How often a pending call checks whether its link has been replaced by a relay.
 const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The protocol version and liveness of one peer. Times are readings of [`Clock::elapsed`].
+/// The version and liveness of one peer. Times are readings of [`Clock::elapsed`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Contact {
-    /// The protocol version in its last message; 0 if there was none.
-    pub(crate) protocol: u32,
+    /// The version that its last message reported; the first one if there was none.
+    pub(crate) version: ClusterVersion,
     /// When the newest append that it acknowledged was sent.
     pub(crate) acknowledged_at: Option<Duration>,
     /// When the newest append that failed was sent.
@@ -190,6 +168,13 @@ impl Peers {
         self.peers.lock().get(&node).map(|peer| peer.contact).unwrap_or_default()
     }
 
+    /// Returns whether `node` is known to support `feature`. Only the cluster version enables a
+    /// feature that waits for the operator, because the node may still return to its old release.
+    pub(crate) fn supports(&self, node: NodeId, feature: Feature) -> bool {
+        self.fence.cluster_version().allows(feature)
+            || feature.version().is_automatic() && self.contact(node).version.allows(feature)
+    }
+
     pub(crate) fn update(&self, node: NodeId, update: impl FnOnce(&mut Contact)) {
         update(&mut self.peers.lock().entry(node).or_default().contact);
     }
@@ -205,7 +190,7 @@ impl Peers {
         let learners = self.learners.lock();
         let pause = Duration::from_secs(learners.len() as u64) / LEARNER_HEARTBEATS_PER_S;
         // An older version would take a pause for the loss of the leader.
-        let can_pause = learners.contains(&node) && self.contact(node).protocol >= SCALING_PROTOCOL;
+        let can_pause = learners.contains(&node) && self.supports(node, Feature::PausedHeartbeats);
         if can_pause { pause } else { Duration::ZERO }
     }
 
@@ -221,7 +206,7 @@ impl Peers {
         self.peers.lock().retain(|node, _| is_member(*node));
     }
 
-    /// Records that a node of protocol 0 could not decode a batched entry. That happens when it
+    /// Records that an older node could not decode a batched entry. That happens when it
     /// joins after the entry was written.
     pub(crate) fn record_rejected_batch(&self) {
         self.has_rejected_batch.store(true, Ordering::Relaxed);

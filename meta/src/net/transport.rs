@@ -9,7 +9,8 @@
 //! leader announces each such pause, and the learner extends its timeout accordingly.
 
 use crate::base::codec::{decode, encode};
-use crate::net::peers::{PROTOCOL, Peers};
+use crate::net::peers::Peers;
+use crate::net::protocol::{PROTOCOL, version_of};
 use crate::storage::entry::{LogTypes, Payload};
 use bytes::Bytes;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
@@ -28,6 +29,7 @@ use tonic::{Code, Status};
 use treering_dataplane::base::task;
 use treering_dataplane::base::wire::peer::{RaftRequest, raft_request::Request};
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::ClusterVersion;
 
 /// Deadline of one call. HTTP/2 keep-alive detects a dead connection much earlier.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,7 +109,7 @@ impl RpcSender {
         if self.peers.fence.marks.is_stale(response.stamp.as_ref()) {
             return Err(Status::unavailable("the node runs from an older copy of its disk"));
         }
-        self.peers.update(self.node, |contact| contact.protocol = response.protocol);
+        self.peers.update(self.node, |contact| contact.version = version_of(response.protocol));
         Ok(response.result)
     }
 
@@ -130,7 +132,7 @@ impl RpcSender {
         if response.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument)
             && request.entries.iter().any(is_batch)
         {
-            self.peers.update(self.node, |contact| contact.protocol = 0);
+            self.peers.update(self.node, |contact| contact.version = ClusterVersion::V1);
             self.peers.record_rejected_batch();
         }
         let appended: AppendResult = self.parse_response(response);

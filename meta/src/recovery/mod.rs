@@ -13,7 +13,7 @@ mod confirmation;
 use crate::base::error::MetaError;
 use crate::group::handle::{CHANGE_TIMEOUT, Meta};
 use crate::leader::PLAN_IS_OUTDATED;
-use crate::net::peers::RECOVERY_PROTOCOL;
+use crate::net::protocol::version_of;
 use crate::recovery::confirmation::is_confirmed;
 use crate::state::MetaState;
 use crate::state::generation::Generation;
@@ -31,7 +31,7 @@ use treering_dataplane::base::wire::peer::{
 };
 use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::Cluster;
+use treering_replication::cluster::{Cluster, Feature};
 
 /// The leader that the recovered snapshot is attributed to. No node has this ID.
 const NO_LEADER: u64 = 0;
@@ -69,12 +69,8 @@ impl<'a> Recovery<'a> {
         });
         let mut survivors: BTreeMap<_, _> =
             join_all(responses).await.into_iter().flatten().collect();
-        if let Some(node) = survivors.values().find(|hello| hello.protocol < RECOVERY_PROTOCOL) {
-            return refuse(format!(
-                "node {} runs an older version of Treering that does not support recovery; \
-                 upgrade all surviving nodes, which needs no metadata leader, and retry",
-                node.node
-            ));
+        if !survivors.values().all(|it| version_of(it.protocol).allows(Feature::Recovery)) {
+            return refuse(Feature::Recovery.refusal());
         }
         survivors.insert(meta.node, own);
         Ok(Recovery { meta, survivors })

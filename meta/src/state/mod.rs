@@ -3,9 +3,7 @@
 //! These types are stored and sent between nodes as JSON, so their field and variant names are part
 //! of the disk and wire formats.
 
-pub(crate) mod features;
 pub(crate) mod generation;
-pub(crate) mod healing;
 pub(crate) mod limits;
 pub(crate) mod raft_keyspaces;
 pub(crate) mod recovered;
@@ -20,7 +18,9 @@ use treering_dataplane::keyspace_names::{DEFAULT_KEYSPACE, Metadata, MetadataSou
 use treering_replication::autoscale::Update;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{self, Cluster, Command, FeatureCommand, RETRY_MS, Settings};
+use treering_replication::cluster::{
+    self, Cluster, Command, Feature, FeatureCommand, RETRY_MS, Settings,
+};
 use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::version::Conflict;
 
@@ -220,7 +220,7 @@ impl MetaState {
     /// Applies the weights of an autoscaler update atomically. No tablet moves in between, so it
     /// copies as little as one change would.
     pub(crate) fn apply_weights(&mut self, update: &Update) -> Result<(), String> {
-        if self.cluster.has_extended_raft() && self.data_node_count() > DEFAULT_FACTOR {
+        if self.cluster.allows(Feature::BulkWeights) && self.data_node_count() > DEFAULT_FACTOR {
             // No replication factor grows any more, and a placement per node could take seconds.
             return self.cluster.set_weights(&update.weights).map_err(|error| error.to_string());
         }
@@ -329,8 +329,9 @@ impl MetaState {
         let growing = cluster.keyspaces().filter(|(_, keyspace)| {
             let settings @ Settings { name, factor, .. } = keyspace.settings();
             // A log that 0.2.0 can apply must have the same result as there.
-            let holds_tables =
-                cluster.has_extended_raft() && settings.uses_consensus() && is_dynamodb_name(name);
+            let holds_tables = cluster.allows(Feature::DynamoDb)
+                && settings.uses_consensus()
+                && is_dynamodb_name(name);
             (name == DEFAULT_KEYSPACE || holds_tables)
                 && count <= DEFAULT_FACTOR
                 && *factor == ReplicationFactor::Total(count.saturating_sub(1))
@@ -464,5 +465,33 @@ mod tests {
         let split = FeatureCommand::SetTablets { id: KeyspaceId(1), count, is_fixed: None };
         assert_eq!(state.apply_feature(&split), Outcome::Done);
         assert_eq!([false, true].map(|it| state.delays_scaling(it)), [true, false]);
+    }
+
+    #[test]
+    fn joins_grow_the_keyspaces_of_tables_from_version_3() {
+        use treering_replication::cluster::RAFT;
+        for (name, engine, is_raised, factor) in [
+            ("dynamodb", RAFT, true, 3),
+            ("dynamodb-shop", RAFT, true, 3),
+            ("dynamodb", RAFT, false, 1),
+            ("dynamodb", "quorum", true, 1),
+            ("dynamodbs", RAFT, true, 1),
+        ] {
+            let mut state = raft_keyspaces::tests::state_with(RAFT, 1);
+            let settings = Settings { engine: engine.to_owned(), ..default_settings(name, 1) };
+            state.apply(&Change::Command(Command::CreateKeyspace(settings)));
+            if is_raised {
+                state.cluster.raise(cluster::ClusterVersion::V3);
+            }
+            for id in 2..=4 {
+                assert_eq!(state.apply(&join(id, None)), Outcome::Node(NodeId(id)));
+            }
+            let keyspace = state.cluster.keyspace(state.cluster.find_keyspace(name).unwrap());
+            assert_eq!(
+                keyspace.unwrap().settings().factor,
+                ReplicationFactor::Total(factor),
+                "{name}, {engine}"
+            );
+        }
     }
 }

@@ -1,27 +1,17 @@
-//! The checks that protect keyspaces of the `raft` engine from metadata changes.
+//! Protects keyspaces of the `raft` engine from the removal of nodes.
 //!
-//! - Earlier versions derive another cluster state from the entries of such a keyspace, so it never
-//!   exists together with a node of an earlier version.
-//! - The engine recovers a tablet by itself once half of its voters have left the cluster, which
-//!   can lose acknowledged writes. Only `treering recover` may cause that.
+//! The engine recovers a tablet by itself once half of its voters have left the cluster, which can
+//! lose acknowledged writes. Only `treering recover` may cause that.
 //!
-//! Like the limits, they run on the leader before it appends an entry.
+//! Like the limits, the check runs on the leader before it appends an entry.
 
 use crate::state::{Change, MetaState};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Cluster, Command, Keyspace, Tablet};
 
-pub(crate) const UNSUPPORTED: &str = "the raft engine requires every node to run a version later \
-    than 0.1.0, and some are down or older; start or upgrade them";
-
 /// Returns the keyspaces of the `raft` engine.
 pub(crate) fn of(cluster: &Cluster) -> impl Iterator<Item = &Keyspace> {
     cluster.keyspaces().map(|(_, keyspace)| keyspace).filter(|it| it.settings().uses_consensus())
-}
-
-/// Returns whether `change` creates a keyspace of the `raft` engine.
-pub(crate) fn is_creation(change: &Change) -> bool {
-    matches!(change, Change::Command(Command::CreateKeyspace(it)) if it.uses_consensus())
 }
 
 /// Returns the node that `change` removes without a drain.
@@ -44,22 +34,12 @@ pub(crate) fn loses_majority(
         && tablet.has_lost_majority(|node| cluster.node(node).is_some() && !is_dead(node))
 }
 
-/// Checks a join or a removal. `has_engine` is whether the version of the proposer has the `raft`
-/// engine. Returns the error message.
-pub(crate) fn check(state: &MetaState, change: &Change, has_engine: bool) -> Result<(), String> {
+/// Checks a join or a removal. Returns the error message.
+pub(crate) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
     let cluster = &state.cluster;
-    if let Change::Join { ticket, .. } = change {
-        if state.tickets.contains_key(ticket) {
-            // A retried join changes nothing.
-            return Ok(());
-        }
-        if let Some(keyspace) = of(cluster).next().filter(|_| !has_engine) {
-            return Err(format!(
-                "keyspace {:?} uses the raft engine, which the version of the joining node does \
-                 not have; upgrade that node",
-                keyspace.settings().name
-            ));
-        }
+    if matches!(change, Change::Join { ticket, .. } if state.tickets.contains_key(ticket)) {
+        // A retried join changes nothing.
+        return Ok(());
     }
     // Applying the change reports an unknown node.
     let Some(dead) = dead_node(change).filter(|node| cluster.node(*node).is_some()) else {
@@ -119,10 +99,10 @@ pub(crate) mod tests {
     #[test]
     fn half_of_the_voters_cannot_be_removed_or_replaced() {
         for change in [remove(2), join(9, Some(2))] {
-            let error = check(&state_with(RAFT, 2), &change, true).unwrap_err();
+            let error = check(&state_with(RAFT, 2), &change).unwrap_err();
             assert!(error.contains("2 tablets") && error.contains("recover --dead 2"), "{error}");
-            assert_eq!(check(&state_with(RAFT, 3), &change, true), Ok(()));
-            assert_eq!(check(&state_with("quorum", 2), &change, true), Ok(()));
+            assert_eq!(check(&state_with(RAFT, 3), &change), Ok(()));
+            assert_eq!(check(&state_with("quorum", 2), &change), Ok(()));
         }
     }
 
@@ -130,14 +110,8 @@ pub(crate) mod tests {
     fn voter_that_was_removed_earlier_still_counts_as_lost() {
         let mut state = state_with(RAFT, 3);
         assert_eq!(state.apply(&join(9, Some(3))), Outcome::Node(NodeId(4)));
-        assert!(check(&state, &join(10, Some(2)), true).is_err());
-        assert_eq!(check(&state, &join(9, Some(3)), true), Ok(()), "a retry was refused");
-        assert_eq!(check(&state, &join(10, Some(4)), true), Ok(()), "node 4 is not a voter yet");
-    }
-
-    #[test]
-    fn earlier_version_can_join_only_without_raft_keyspaces() {
-        assert!(check(&state_with(RAFT, 1), &join(9, None), false).is_err());
-        assert_eq!(check(&state_with("quorum", 1), &join(9, None), false), Ok(()));
+        assert!(check(&state, &join(10, Some(2))).is_err());
+        assert_eq!(check(&state, &join(9, Some(3))), Ok(()), "a retry was refused");
+        assert_eq!(check(&state, &join(10, Some(4))), Ok(()), "node 4 is not a voter yet");
     }
 }

@@ -9,10 +9,12 @@ use treering_archive::cluster::Record;
 use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{Command, FeatureCommand, HealingCommand, ReplicaSwap};
+use treering_replication::cluster::{
+    ClusterVersion, Command, Feature, FeatureCommand, HealingCommand, ReplicaSwap,
+};
 
 openraft::declare_raft_types!(
-    /// The openraft types of a log without batched entries, as nodes of protocol 0 read it.
+    /// The openraft types of a log without batched entries, as 0.1.0 reads it.
     pub TypeConfig:
         D = Change,
         R = Outcome,
@@ -25,33 +27,65 @@ openraft::declare_raft_types!(
         R = Outcome,
 );
 
-/// The application data of a log entry.
+/// The application data of a log entry. [`Payload::feature`] lists what each variant requires.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum Payload {
-    /// Progress reports of tablet migrations, applied in order. Requires protocol 1 on every node.
+    /// Progress reports of tablet migrations, applied in order.
     Reports(Vec<Command>),
-    /// Replica swaps that balance load. Requires protocol 3 on every node.
+    /// Replica swaps that balance load.
     Swaps(Vec<ReplicaSwap>),
-    /// A new state of the autoscaler, which applies only if it was appended in `term`. Requires
-    /// protocol 3 on every node.
+    /// A new state of the autoscaler, which applies only if it was appended in `term`.
     Autoscale { term: u64, update: Box<Update> },
     /// New settings for the autoscaler. It is only proposed: the leader appends an update instead.
     ConfigureAutoscale(ConfigChange),
-    /// Removes dead nodes at once, and lowers the replication factors that no longer fit. Requires
-    /// protocol 4 on every node.
+    /// Removes dead nodes at once, and lowers the replication factors that no longer fit.
     Recover(BTreeSet<NodeId>),
-    /// Changes the exclusions or a maintenance mode. Requires protocol 5 on every live node.
+    /// Changes the exclusions or a maintenance mode.
     Heal(HealingCommand),
-    /// Enables or configures the features of keyspaces that 0.2.0 lacks. Requires protocol 6 on
-    /// every node.
+    /// Configures change streams or splits.
     Feature(FeatureCommand),
-    /// A new record of the archive, which applies only if it has the next revision. Requires
-    /// extended Raft, and thus protocol 6 on every node.
+    /// A new record of the archive, which applies only if it has the next revision.
     Archive(Arc<Record>),
-    /// The founder's join, which gives the default keyspace `tablets`. A node that joins with an
-    /// earlier version receives a snapshot instead.
-    FirstJoin { join: Change, tablets: Tablets },
-    /// One change, encoded as in protocol 0.
+    /// The founder's join, which gives the default keyspace `tablets`, and the cluster `version`.
+    FirstJoin {
+        join: Change,
+        tablets: Tablets,
+        #[serde(default)]
+        version: ClusterVersion,
+    },
+    /// Raises the cluster version. See [`Payload::raise`].
+    Raise(ClusterVersion),
+    /// One change, encoded as in 0.1.0.
     #[serde(untagged)]
     Change(Change),
+}
+
+impl Payload {
+    /// Returns the entry that raises the cluster version, as the first release with it encodes it.
+    pub(crate) fn raise(version: ClusterVersion) -> Payload {
+        match version {
+            ClusterVersion::V3 => Payload::Feature(FeatureCommand::ExtendRaft),
+            _ => Payload::Raise(version),
+        }
+    }
+
+    /// Returns the feature without which a node cannot apply this entry.
+    pub(crate) fn feature(&self) -> Option<Feature> {
+        Some(match self {
+            Payload::Reports(_) => Feature::BatchedReports,
+            Payload::Swaps(_) => Feature::Balancing,
+            Payload::Autoscale { .. } | Payload::ConfigureAutoscale(_) => Feature::Autoscaling,
+            Payload::Recover(_) => Feature::RaftKeyspaces,
+            Payload::Heal(_) => Feature::Healing,
+            Payload::Feature(command) => command.feature(),
+            Payload::Archive(_) => Feature::Archive,
+            Payload::Change(Change::Command(Command::CreateKeyspace(settings)))
+                if settings.uses_consensus() =>
+            {
+                Feature::RaftKeyspaces
+            }
+            // The first 2 are appended only once every node supports their version.
+            Payload::FirstJoin { .. } | Payload::Raise(_) | Payload::Change(_) => return None,
+        })
+    }
 }

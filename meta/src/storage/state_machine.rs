@@ -87,8 +87,16 @@ fn apply_entries(
         outcomes.push(match entry.payload {
             EntryPayload::Blank => Outcome::Done,
             EntryPayload::Normal(Payload::Change(change)) => state.apply(&change),
-            EntryPayload::Normal(Payload::FirstJoin { join, tablets }) => {
-                state.apply_with(&join, tablets)
+            EntryPayload::Normal(Payload::FirstJoin { join, tablets, version }) => {
+                let outcome = state.apply_with(&join, tablets);
+                if matches!(outcome, Outcome::Node(_)) {
+                    state.cluster.raise(version);
+                }
+                outcome
+            }
+            EntryPayload::Normal(Payload::Raise(version)) => {
+                state.cluster.raise(version);
+                Outcome::Done
             }
             EntryPayload::Normal(Payload::Reports(reports)) => {
                 for report in reports.iter().filter(|command| command.is_report()) {

@@ -15,7 +15,6 @@
 //! version 2.
 
 use crate::base::codec::{decode, encode};
-use crate::state::features;
 use crate::state::{Address, MetaState};
 use crate::storage::log::{DiskFullRetry, new_batch};
 use openraft::{BasicNode, LogId, StoredMembership};
@@ -26,7 +25,7 @@ use treering_archive::cluster::Record as ArchiveRecord;
 use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteOptions};
 use treering_replication::autoscale::Record;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::Cluster;
+use treering_replication::cluster::{self, Cluster};
 
 /// The storage engine keyspace that holds the Raft log and the applied state.
 pub const KEYSPACE: &str = "meta";
@@ -125,8 +124,9 @@ impl StateStore {
 
     /// Replaces `old`, which must be the stored state, with `new`. Returns the bytes written.
     ///
-    /// The write is synced only if the set of keyspaces or their features have changed: after a
-    /// power failure a node must not serve a dropped keyspace while it waits for a leader.
+    /// The write is synced only if the version, the set of keyspaces or their features have
+    /// changed: after a power failure a node must not serve a dropped keyspace while it waits for a
+    /// leader.
     pub(crate) async fn save(
         &mut self,
         old: &AppliedState,
@@ -158,12 +158,28 @@ impl StateStore {
             batch.put(&self.keyspace, CHECKPOINT_KEY, &record)?;
             batch.delete_range(&self.keyspace, delta_key(0)..delta_key(u64::MAX))?;
         }
-        let has_same_keyspaces = features::have_same_keyspaces(cluster, old_cluster);
+        let has_same_keyspaces = have_same_keyspaces(cluster, old_cluster);
         let options =
             if has_same_keyspaces { WriteOptions::default() } else { WriteOptions::sync() };
         self.disk_retry.write(|| self.db.write(&batch, &options)).await?;
         Ok(record.len())
     }
+}
+
+/// Returns whether two states have the same version and keyspaces, with the same features and
+/// tablet counts.
+fn have_same_keyspaces(one: &Cluster, other: &Cluster) -> bool {
+    let features = |(id, it): (_, &cluster::Keyspace)| {
+        (
+            id,
+            it.change_retention(),
+            it.first_tablets(),
+            it.settings().tablets,
+            it.splits_automatically(),
+        )
+    };
+    one.version() == other.version()
+        && one.keyspaces().map(features).eq(other.keyspaces().map(features))
 }
 
 fn delta_key(index: u64) -> Vec<u8> {
@@ -279,5 +295,38 @@ mod tests {
         let huge = apply_command(&empty, add_node("z".repeat(17 << 20)));
         store.save(&empty, &huge).await.unwrap();
         assert!(open(&db).1 == huge);
+    }
+
+    #[test]
+    fn snapshots_and_recoveries_neither_lose_nor_add_features() {
+        use crate::state::raft_keyspaces::tests::state_with;
+        use crate::state::{Outcome, generation::Generation, recovered::recovered};
+        use cluster::{ChangeRetention, ClusterVersion, FeatureCommand, RAFT};
+        use treering_replication::base::token::Tablets;
+        let mut state = state_with(RAFT, 3);
+        let id = state.cluster.find_keyspace("locks").unwrap();
+        let keep_changes = FeatureCommand::KeepChanges(id, Some(ChangeRetention::new(5000)));
+        state.apply(&Change::Command(Command::CreateKeyspace(default_settings("wide", 3))));
+        let (id, count) =
+            (state.cluster.find_keyspace("wide").unwrap(), Tablets::new(512).unwrap());
+        let split = FeatureCommand::SetTablets { id, count, is_fixed: Some(true) };
+        let commands = [Some(FeatureCommand::ExtendRaft), Some(keep_changes), Some(split)];
+        for (step, command) in [None].into_iter().chain(commands).chain([None]).enumerate() {
+            if step == 4 {
+                let before = state.cluster.clone();
+                state.cluster.raise(ClusterVersion::NEWEST);
+                assert!(!have_same_keyspaces(&before, &state.cluster));
+            }
+            if let Some(command) = command {
+                let before = state.cluster.clone();
+                assert_eq!(state.apply_feature(&command), Outcome::Done);
+                assert!(!have_same_keyspaces(&before, &state.cluster));
+            }
+            let recover = |it| recovered(state.clone(), &[2, 3].map(NodeId).into(), it).unwrap();
+            let snapshot = decode(&encode(&state)).unwrap();
+            for copy in [snapshot, recover(None), recover(Some(Generation(1001)))] {
+                assert!(have_same_keyspaces(&copy.cluster, &state.cluster));
+            }
+        }
     }
 }

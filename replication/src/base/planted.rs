@@ -182,6 +182,8 @@ bugs! {
         "values from before a split are never purged when they expire";
     ChildForgetsChanges = "raft-split-child-forgets-changes":
         "the halves of a split group skip its changes";
+    VersionStoredEarly = "version-stored-early":
+        "a cluster of version 3 encodes its state as version 4 does, which 0.3.0 cannot read";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

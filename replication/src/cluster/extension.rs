@@ -4,9 +4,10 @@
 //! extension is empty is encoded as in those versions.
 
 use super::split::Splits;
-use super::{ChangeRetention, Cluster, Keyspace};
+use super::{ChangeRetention, Cluster, ClusterVersion, Keyspace};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::into_map::IntoMap;
+use crate::base::planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Extension {
     excluded: BTreeMap<KeyspaceId, BTreeSet<NodeId>>,
     maintenance: BTreeSet<NodeId>,
-    has_extended_raft: bool,
+    /// Whether the cluster version is at least 3.
+    is_versioned: bool,
     retentions: BTreeMap<KeyspaceId, ChangeRetention>,
     splits: BTreeMap<KeyspaceId, Splits>,
+    /// The cluster version if it is above 3. The framing stores it.
+    #[serde(skip)]
+    pub(super) version: Option<ClusterVersion>,
 }
 
 impl Cluster {
@@ -26,7 +31,11 @@ impl Cluster {
         let extension = Extension {
             excluded: excluding.map(|(id, keyspace)| (id, keyspace.excluded.clone())).into_map(),
             maintenance: self.maintenance.clone(),
-            has_extended_raft: self.has_extended_raft,
+            is_versioned: self.version >= ClusterVersion::V3,
+            version: Some(self.version).filter(|it| {
+                *it > ClusterVersion::V3
+                    || *it == ClusterVersion::V3 && planted(Bug::VersionStoredEarly)
+            }),
             retentions: self
                 .keyspaces()
                 .filter_map(|(id, it)| Some((id, it.retention?)))
@@ -39,7 +48,8 @@ impl Cluster {
     /// Sets a decoded extension, or returns why it is invalid.
     pub(super) fn set_extension(&mut self, mut extension: Extension) -> Result<(), String> {
         self.maintenance = extension.maintenance;
-        self.has_extended_raft = extension.has_extended_raft;
+        let released = if extension.is_versioned { ClusterVersion::V3 } else { ClusterVersion::V1 };
+        self.version = extension.version.unwrap_or(released);
         for (id, keyspace) in &mut self.keyspaces {
             let excluded = extension.excluded.remove(id).unwrap_or_default();
             let retention = extension.retentions.remove(id);

@@ -1,6 +1,6 @@
-//! The features of keyspaces that version 0.2.0 lacks, and their settings.
+//! The commands and settings of change streams and splits.
 
-use super::{Cluster, Command, Keyspace, Outcome, Settings};
+use super::{Cluster, ClusterVersion, Command, Feature, Keyspace, Outcome, Settings};
 use crate::base::error::{Error, Result};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
@@ -26,7 +26,7 @@ impl ChangeRetention {
     }
 }
 
-/// An entry of the metadata log that makes [`Cluster::has_extended_raft`] true.
+/// An entry of the metadata log that implies cluster version 3.
 ///
 /// The variant and field names are part of the stored JSON format.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -73,6 +73,25 @@ pub enum FeatureCommand {
     },
 }
 
+impl FeatureCommand {
+    /// Returns the feature that the command uses.
+    #[doc(hidden)]
+    pub fn feature(&self) -> Feature {
+        match self {
+            Self::ExtendRaft => Feature::Transactions,
+            // Other keyspaces without a stream are created by a `Command`.
+            Self::CreateKeyspace(_, None) => Feature::DynamoDb,
+            Self::CreateKeyspace(_, Some(_))
+            | Self::CreateFixedKeyspace(_, Some(_))
+            | Self::KeepChanges(..)
+            | Self::AmendChanges { .. } => Feature::ChangeStreams,
+            Self::CreateFixedKeyspace(_, None) | Self::SetTablets { .. } | Self::Split { .. } => {
+                Feature::Splits
+            }
+        }
+    }
+}
+
 impl Keyspace {
     /// Returns the settings of the change stream, if the keyspace has one.
     pub fn change_retention(&self) -> Option<ChangeRetention> {
@@ -98,18 +117,12 @@ impl Keyspace {
 }
 
 impl Cluster {
-    /// Returns whether Raft groups may use the log entries and messages that version 0.2.0 lacks.
-    /// Transactions across partitions, change streams and all tablet splits require them.
-    pub fn has_extended_raft(&self) -> bool {
-        self.has_extended_raft
-    }
-
-    /// Applies a command. Every node must run a version later than 0.2.0.
+    /// Applies a command, and raises the cluster version to 3. Every node must support that.
     ///
     /// # Errors
     /// As for [`Cluster::apply`]. After an error the state is unchanged.
     pub fn apply_feature(&mut self, command: &FeatureCommand) -> Result<Outcome> {
-        let mut next = Cluster { has_extended_raft: true, ..self.clone() };
+        let mut next = Cluster { version: self.version.max(ClusterVersion::V3), ..self.clone() };
         let mut outcome = Outcome::Done;
         match command {
             FeatureCommand::ExtendRaft => {}
@@ -158,11 +171,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a state that was rebuilt from the serde form of `from` the results of its feature
-    /// commands. Doublings that have not begun are cancelled.
+    /// Gives a state that was rebuilt from the serde form of `from` its version and the results of
+    /// its feature commands. Doublings that have not begun are cancelled.
     #[doc(hidden)]
     pub fn copy_features(&mut self, from: &Cluster) {
-        self.has_extended_raft = from.has_extended_raft;
+        self.version = from.version;
         for (id, source) in from.keyspaces() {
             if let Ok(keyspace) = self.keyspace_mut(id) {
                 keyspace.retention = source.retention;

@@ -36,6 +36,7 @@
 //!
 //! The tablets of a [`RAFT`] keyspace pass through the same phases, but their Raft groups decide
 //! when each ends; see the `consensus` module. The `split` module doubles the tablet count.
+//! The `versions` module lists the features that depend on the releases of the nodes.
 
 mod command;
 mod consensus;
@@ -50,6 +51,7 @@ mod swap;
 mod tablet;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 pub use command::{Command, Outcome};
 pub use consensus::RAFT;
@@ -59,6 +61,8 @@ pub use features::{ChangeRetention, FeatureCommand};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
 pub use swap::ReplicaSwap;
 pub use tablet::{Phase, ReplicaSet, Tablet};
+#[doc(hidden)]
+pub use versions::{ClusterVersion, Feature};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -90,7 +94,7 @@ pub struct Cluster {
     maintenance: BTreeSet<NodeId>,
     /// Only [`Cluster::encode`] stores it.
     #[serde(skip)]
-    has_extended_raft: bool,
+    version: ClusterVersion,
 }
 
 impl Cluster {

@@ -15,6 +15,7 @@
 #![allow(missing_docs, reason = "the replacements have the documentation")]
 
 mod bulk;
+mod cluster;
 pub mod engine;
 #[cfg(feature = "lsm")]
 mod lsm;

@@ -14,9 +14,11 @@ mod impairment;
 mod probes;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use super::clock::{ClusterTime, Estimate, JUMP_MS, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
 use crate::base::ids::NodeId;
+use crate::cluster::ClusterVersion;
 use crate::version::Dot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -39,12 +41,8 @@ struct Peer {
     silent_since_us: u64,
     /// Whether a heartbeat is expected. Only then does silence count.
     is_awaited: bool,
-    /// Whether the peer sends heartbeats on request, instead of at every tick.
-    answers_probes: bool,
-    /// Whether the peer serves digests and page limits, or `None` before its first heartbeat.
-    serves_digests: Option<bool>,
-    /// Whether the peer understands batches of Raft claims and of acknowledgements.
-    accepts_batches: bool,
+    /// The version that the peer's latest heartbeat implies, or `None` before its first one.
+    version: Option<ClusterVersion>,
     /// Whether the peer is due for a probe, usually because of other traffic.
     is_probe_due: bool,
     /// The number of the peer's consecutive probes that reported this node as unreachable.
@@ -108,6 +106,9 @@ pub struct Peers {
     rotations: probes::Rotations,
     /// Whether this node asks the others to avoid it.
     is_impaired: bool,
+    cluster_version: ClusterVersion,
+    /// A version that all nodes have reported, even if the cluster cannot store it.
+    common_version: ClusterVersion,
 }
 
 impl Peers {
@@ -140,7 +141,7 @@ impl Peers {
             peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
         }
         (peer.silent_since_us, peer.sent_us) = (monotonic_us, heartbeat.steady_us);
-        (peer.is_awaited, peer.answers_probes) = (true, false);
+        (peer.is_awaited, peer.version) = (true, Some(ClusterVersion::V1));
         peer.window_sample_count = peer.window_sample_count.saturating_add(1);
         if monotonic_us >= peer.window_end_us
             && peer.window_sample_count >= TRANSIT_SAMPLE_COUNT_MIN
@@ -177,29 +178,6 @@ impl Peers {
         });
         let (arrived_us, _) = *peer.overtaken_us.get_or_insert((monotonic_us, heartbeat.steady_us));
         monotonic_us < arrived_us + PACE_US || self.is_reachable(node, monotonic_us)
-    }
-
-    pub(crate) fn record_digest_support(&mut self, node: NodeId, is_supported: bool) {
-        if let Some(peer) = self.by_node.get_mut(&node) {
-            peer.serves_digests = Some(is_supported);
-        }
-    }
-
-    pub(crate) fn record_batch_support(&mut self, node: NodeId, is_supported: bool) {
-        if let Some(peer) = self.by_node.get_mut(&node) {
-            peer.accepts_batches = is_supported;
-        }
-    }
-
-    /// Returns whether `node` has reported that it understands batches of claims and of
-    /// acknowledgements.
-    pub(crate) fn accepts_batches(&self, node: NodeId) -> bool {
-        self.by_node.get(&node).is_some_and(|peer| peer.accepts_batches)
-    }
-
-    /// Returns whether `node` serves digests and page limits, or `None` if it has not reported yet.
-    pub(crate) fn serves_digests(&self, node: NodeId) -> Option<bool> {
-        self.by_node.get(&node)?.serves_digests
     }
 
     /// Appends this node's confirmed cluster time, if it has one, to an encoded heartbeat.
@@ -434,9 +412,7 @@ impl Peer {
         Peer {
             silent_since_us: monotonic_us,
             is_awaited: true,
-            answers_probes: false,
-            serves_digests: None,
-            accepts_batches: false,
+            version: None,
             is_probe_due: false,
             unanswered_count: 0,
             is_impaired: false,

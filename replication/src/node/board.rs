@@ -34,7 +34,6 @@ pub(super) struct View {
     pub(super) incarnations: Option<(Incarnation, Incarnation)>,
     pub(super) saved_epoch: Epoch,
     pub(super) synced_epoch: Epoch,
-    pub(super) allows_sloppy_quorums: bool,
     pub(super) resharding: Option<Attempt>,
 }
 

@@ -4,6 +4,7 @@
 use super::io::Io;
 use crate::base::coding::put_postcard;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::cluster::ClusterVersion;
 use crate::membership::{Heartbeat, LoadReport};
 use crate::protocol::put_envelope;
 use bytes::Bytes;
@@ -19,13 +20,42 @@ pub(super) enum Control {
     Behind,
     /// The encoded cluster state.
     Cluster(Bytes),
-    // Version 0.1.0 cannot decode the following variants, so it is never sent them.
+    // The following variants require `Feature::Probes` or `Feature::Deltas`.
     /// A heartbeat with the sender's load.
     HeartbeatWithLoad(Heartbeat, LoadReport),
     /// The recent changes of the cluster state.
     Deltas(Deltas),
     /// Requests the whole cluster state, because the deltas did not apply.
     NeedsState,
+}
+
+// The flags in the byte after a heartbeat. 0.1.0 neither sends nor reads it.
+/// The sender has seen every node support cluster version 2.
+pub(super) const ALL_SUPPORT_V2: u8 = 2;
+/// The heartbeat is a probe.
+pub(super) const IS_PROBE: u8 = 8;
+/// The sender considers the receiver unreachable.
+pub(super) const IS_UNANSWERED: u8 = 16;
+/// The sender is [impaired](super::Node::set_impaired).
+pub(super) const IS_IMPAIRED: u8 = 32;
+/// The flags that 0.2.0 always sets, one for each of its features.
+const V2_FLAGS: u8 = 1 | 4 | 64;
+/// The flags that 0.3.0 and all later releases always set.
+pub(super) const V3_FLAGS: u8 = V2_FLAGS | 128;
+
+/// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them
+/// and takes 8 bytes.
+pub(super) fn flags_of(trailer: &[u8]) -> u8 {
+    trailer.get(trailer.len() / 8 * 8).copied().unwrap_or(0)
+}
+
+/// Returns the version that the sender of `flags` supports at least.
+pub(super) fn version_of(flags: u8) -> ClusterVersion {
+    match flags {
+        _ if flags & V3_FLAGS == V3_FLAGS => ClusterVersion::V3,
+        _ if flags & V2_FLAGS == V2_FLAGS => ClusterVersion::V2,
+        _ => ClusterVersion::V1,
+    }
 }
 
 /// Consecutive deltas that lead to the sender's epoch.

@@ -36,7 +36,6 @@ pub(super) struct NodeState<'a> {
     pub(super) peers: &'a Peers,
     pub(super) saved_epoch: Epoch,
     pub(super) synced_epoch: Epoch,
-    pub(super) allows_sloppy_quorums: bool,
 }
 
 #[derive(Debug)]
@@ -159,7 +158,6 @@ impl EngineHost {
             keyspace,
             saved_epoch: node.saved_epoch,
             synced_epoch: node.synced_epoch,
-            allows_sloppy_quorums: node.allows_sloppy_quorums,
             shard: self.position,
             shard_shift: *shard_shift,
             shared: &self.shared,

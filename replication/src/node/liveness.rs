@@ -1,17 +1,15 @@
 //! Tracks the other nodes with heartbeats and gossip: whether they are up, their clocks, their load
-//! and their optional features.
+//! and their versions.
 
-use super::control::Control;
-use super::features::{
-    ACCEPTS_BATCHES, ANSWERS_PROBES, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED,
-    SERVES_DIGESTS, SLOPPY_KEY, flags_of,
+use super::compat::InferredVersion;
+use super::control::{
+    Control, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED, V3_FLAGS, flags_of, version_of,
 };
-use super::io::{DETACHED_TOKEN, GOSSIP_TOKEN_BASE, Io};
+use super::io::{GOSSIP_TOKEN_BASE, Io};
 use crate::base::ids::NodeId;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Feature};
 use crate::membership::{Gossip, GossipAction, GossipTimer, Heartbeat, LoadReport, Loads, Peers};
 use crate::protocol::Identity;
-use crate::storage::{Change, ColumnFamily, StoreRequest};
 use crate::version::Incarnation;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -22,7 +20,7 @@ pub(super) struct Liveness {
     seed: u64,
     pub(super) peers: Peers,
     pub(super) loads: Loads,
-    pub(super) features: Features,
+    pub(super) inferred: InferredVersion,
     /// `None` until the first incarnation starts.
     gossip: Option<Gossip>,
     gossip_timers: BTreeMap<u64, GossipTimer>,
@@ -36,7 +34,7 @@ impl Liveness {
             seed,
             peers: Peers::default(),
             loads: Loads::default(),
-            features: Features::default(),
+            inferred: InferredVersion::default(),
             gossip: None,
             gossip_timers: BTreeMap::new(),
             last_gossip_timer: 0,
@@ -64,7 +62,7 @@ impl Liveness {
         for node in cluster.nodes().filter(|node| node.id != self.node) {
             self.peers.expect(node.id, io.now.steady_us);
         }
-        self.update_features(io, cluster);
+        self.update_versions(io, cluster);
     }
 
     /// Updates the failure detector, and probes the peers that are due, including `contacted`.
@@ -89,7 +87,7 @@ impl Liveness {
     /// Spreads this node's load, if a report is due.
     pub(super) fn publish_load(&mut self, now_us: u64, cluster: &Cluster) {
         if let Some(gossip) = &mut self.gossip
-            && !self.peers.has_old_peer()
+            && !self.peers.has_peer_without_probes()
             && let Some(load) = self.loads.take_due(self.node, now_us, cluster.nodes.len())
         {
             gossip.publish_load(&load);
@@ -110,14 +108,15 @@ impl Liveness {
             steady_us: io.now.steady_us,
             named: identity.last_dot(),
         };
-        let control = match self.loads.get(self.node).filter(|_| self.peers.answers_probes(to)) {
+        let load = self.loads.get(self.node).filter(|_| self.peers.supports(to, Feature::Probes));
+        let control = match load {
             Some(load) => Control::HeartbeatWithLoad(heartbeat, load),
             None => Control::Heartbeat(heartbeat),
         };
         let mut message = control.encode(cluster.epoch());
         self.peers.put_trailer(&mut message);
         let impaired = u8::from(self.peers.is_locally_impaired()) * IS_IMPAIRED;
-        message.push(self.features.trailer() | impaired | flags);
+        message.push(V3_FLAGS | self.inferred.flags() | impaired | flags);
         io.outputs.send(to, message.into());
     }
 
@@ -136,12 +135,8 @@ impl Liveness {
         let was_broken = self.peers.is_link_broken(from, io.now.steady_us);
         self.peers.record_heartbeat_with_trailer(from, io.now.steady_us, heartbeat, trailer);
         let flags = flags_of(trailer);
-        self.features.record(from, flags);
-        if flags & ANSWERS_PROBES != 0 {
-            self.peers.record_probe_support(from, flags & IS_PROBE != 0);
-        }
-        self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
-        self.peers.record_batch_support(from, flags & ACCEPTS_BATCHES != 0);
+        self.inferred.record(from, flags);
+        self.peers.record_version(from, version_of(flags), flags & IS_PROBE != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         self.peers.record_impairment(from, flags & IS_IMPAIRED != 0);
         // This node's probes may have reported a broken link. The response clears that report.
@@ -198,17 +193,10 @@ impl Liveness {
         }
     }
 
-    /// Enables or disables sloppy quorums, and stores the decision.
-    pub(super) fn update_features(&mut self, io: &mut Io, cluster: &Cluster) {
-        if self.features.update(self.node, cluster) {
-            // If this write fails, the node learns the decision from its peers again.
-            let change = match self.features.is_enabled {
-                true => Change::Put(ColumnFamily::System, SLOPPY_KEY.into(), Bytes::new()),
-                false => Change::Delete(ColumnFamily::System, SLOPPY_KEY.into()),
-            };
-            let request = StoreRequest::write(vec![change], true);
-            io.request_store(DETACHED_TOKEN, request);
-        }
+    /// Updates the versions that decide which features the peers support.
+    pub(super) fn update_versions(&mut self, io: &mut Io, cluster: &Cluster) {
+        self.inferred.update(io, self.node, cluster);
+        self.peers.set_versions(cluster.version(), self.inferred.get());
     }
 }
 

@@ -32,15 +32,16 @@
 //! | `startup` | loads the saved state |
 //! | `incarnations` | picks and stores incarnation numbers |
 //! | `persistence` | saves the cluster state, and deletes dropped keyspaces |
-//! | `liveness` | heartbeats, gossip, load reports and the features of peers |
+//! | `liveness` | heartbeats, gossip, load reports and the versions of peers |
+//! | `compat` | infers cluster version 2, which the cluster state cannot store |
 //! | `state_transfer` | updates the peers that are behind, and defers messages from newer epochs |
 //! | `shard_control` | the routes, and the exchange of state with the tablet shards |
 //! | `reshard` | reassigns the tablets of a keyspace to the shards after splits |
 
 mod board;
 mod builtin;
+mod compat;
 mod control;
-mod features;
 mod host;
 mod incarnations;
 mod input;

@@ -17,7 +17,7 @@ use crate::balance::{MoveLimit, Traffic};
 use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::into_map::IntoMap;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Feature};
 use crate::membership::{HEARTBEAT_US, Heartbeat, NodeLoad, Peers};
 use crate::protocol::{DirectReads, Engine, Now, Output, Outputs, Ticket};
 use crate::request::RequestError;
@@ -111,9 +111,10 @@ impl Node {
         self.host.shared.substitute_space()
     }
 
-    /// Returns whether all nodes have reported that they understand sloppy quorums.
-    pub fn allows_sloppy_quorums(&self) -> bool {
-        self.liveness.features.is_enabled
+    /// Returns whether all nodes support `feature`, as far as this one knows.
+    #[doc(hidden)]
+    pub fn allows(&self, feature: Feature) -> bool {
+        self.liveness.peers.all_support(feature)
     }
 
     /// Returns the node's id.
@@ -267,7 +268,6 @@ impl Node {
             peers: &self.liveness.peers,
             saved_epoch: self.persistence.saved_epoch,
             synced_epoch: self.persistence.synced_epoch,
-            allows_sloppy_quorums: self.liveness.features.is_enabled,
         };
         (&mut self.host, state, &mut self.shards)
     }
@@ -426,9 +426,9 @@ impl Node {
         let io = &mut self.host.io;
         match token {
             LOAD_TOKEN => match Startup::on_stored(io, result) {
-                Some(Loaded::Keys { incarnation, allows_sloppy_quorums }) => {
+                Some(Loaded::Keys { incarnation, has_inferred_key }) => {
                     self.incarnations.restore(incarnation.as_deref());
-                    self.liveness.features.is_enabled = allows_sloppy_quorums;
+                    self.liveness.inferred.is_v2 = has_inferred_key;
                 }
                 Some(Loaded::Journal(entries)) => {
                     self.startup.finish_loading(self.persistence.load(&entries));
@@ -488,7 +488,7 @@ impl Node {
         self.shards.take_contacted(contacted);
         self.liveness.probe(io, &self.cluster, identity, std::mem::take(contacted));
         self.persist(|persistence, io, state| persistence.report_epoch(io, state));
-        self.liveness.update_features(&mut self.host.io, &self.cluster);
+        self.liveness.update_versions(&mut self.host.io, &self.cluster);
         self.liveness.publish_load(now_us, &self.cluster);
     }
 }

@@ -132,7 +132,6 @@ impl ShardControl {
                 incarnations: self.incarnations,
                 saved_epoch: node.saved_epoch,
                 synced_epoch: node.synced_epoch,
-                allows_sloppy_quorums: node.allows_sloppy_quorums,
                 resharding: self.resharding.as_ref().and_then(|it| it.attempt.clone()),
             });
         }

@@ -1,7 +1,7 @@
 //! Loads the node's own state, and holds the cluster states that arrive until the node can use
 //! them.
 
-use super::features::SLOPPY_KEY;
+use super::compat::INFERRED_KEY;
 use super::incarnations::INCARNATION_KEY;
 use super::io::{Io, LOAD_TOKEN};
 use super::journal::Journal;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 pub(super) enum Loaded {
     Keys {
         incarnation: Option<Bytes>,
-        allows_sloppy_quorums: bool,
+        has_inferred_key: bool,
     },
     /// The entries of the [`Journal`], which are loaded last.
     Journal(Vec<(Bytes, Bytes)>),
@@ -35,7 +35,7 @@ impl Startup {
 
     pub(super) fn start_loading(io: &mut Io) {
         // A point read, because a store may keep the number elsewhere while its disk is full.
-        let keys = [INCARNATION_KEY, SLOPPY_KEY].map(Bytes::from_static).into_iter().collect();
+        let keys = [INCARNATION_KEY, INFERRED_KEY].map(Bytes::from_static).into_iter().collect();
         io.request_store(LOAD_TOKEN, StoreRequest::read(ColumnFamily::System, keys));
     }
 
@@ -43,9 +43,9 @@ impl Startup {
         match result {
             Ok(StoreResponse::Values(values)) => {
                 io.request_store(LOAD_TOKEN, Journal::load_request());
-                let allows_sloppy_quorums = values.get(1).is_some_and(Option::is_some);
+                let has_inferred_key = values.get(1).is_some_and(Option::is_some);
                 let incarnation = values.into_iter().next().flatten();
-                Some(Loaded::Keys { incarnation, allows_sloppy_quorums })
+                Some(Loaded::Keys { incarnation, has_inferred_key })
             }
             Ok(StoreResponse::Page { entries, .. }) => Some(Loaded::Journal(entries)),
             // The store may recover, so retry. The node serves no requests until then.

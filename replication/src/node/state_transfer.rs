@@ -9,7 +9,7 @@ use super::control::{Control, Deltas};
 use super::io::Io;
 use super::lagging_peers::LaggingPeers;
 use crate::base::ids::{Epoch, NodeId};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Feature};
 use crate::membership::Peers;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -108,18 +108,18 @@ impl StateTransfer {
         peers.request_probe(to);
         // The peer defers this node's messages until it has the epoch, so deltas must not wait.
         let tablet_count = cluster.tablet_count();
-        let is_prompt = peers.answers_probes(to)
-            && self.lagging_peers.should_prompt(to, cluster.epoch(), tablet_count);
+        let accepts_deltas = peers.supports(to, Feature::Deltas);
+        let is_prompt =
+            accepts_deltas && self.lagging_peers.should_prompt(to, cluster.epoch(), tablet_count);
         if !self.lagging_peers.should_send(io.now.steady_us, to, epoch, tablet_count) && !is_prompt
         {
             return;
         }
         let state = self.epoch_start.encode();
-        let control =
-            match self.deltas.since(epoch, state.len()).filter(|_| peers.answers_probes(to)) {
-                Some(steps) => Control::Deltas(Deltas { steps, checksum: xxh3_64(&state) }),
-                None => Control::Cluster(Bytes::from(cluster.encode())),
-            };
+        let control = match self.deltas.since(epoch, state.len()).filter(|_| accepts_deltas) {
+            Some(steps) => Control::Deltas(Deltas { steps, checksum: xxh3_64(&state) }),
+            None => Control::Cluster(Bytes::from(cluster.encode())),
+        };
         control.send(io, to, cluster.epoch());
     }
 }

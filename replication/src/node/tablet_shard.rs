@@ -42,7 +42,6 @@ fn state_of(id: NodeId, view: &View) -> NodeState<'_> {
         peers: &view.peers,
         saved_epoch: view.saved_epoch,
         synced_epoch: view.synced_epoch,
-        allows_sloppy_quorums: view.allows_sloppy_quorums,
     }
 }
 

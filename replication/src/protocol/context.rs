@@ -166,8 +166,6 @@ pub struct EngineContext<'a> {
     /// The newest epoch with a migration in progress that was synced to disk, or whose sync failed
     /// because the disk was full.
     pub(crate) synced_epoch: Epoch,
-    /// All nodes understand sloppy quorums.
-    pub(crate) allows_sloppy_quorums: bool,
     pub(crate) shard: ShardPosition,
     /// The number of splits since the keyspace's tablets were assigned to shards.
     pub(crate) shard_shift: u32,

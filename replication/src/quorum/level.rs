@@ -4,6 +4,7 @@
 //! token range) migrates, a write must satisfy its level in both the old and the new replica set.
 
 use crate::base::ids::NodeId;
+use crate::cluster::Feature;
 use crate::protocol::EngineContext;
 use crate::request::{Level, QuorumMode, RequestError};
 use std::collections::BTreeMap;
@@ -19,19 +20,17 @@ pub(crate) fn is_sloppy(
     level: Level,
     mode: QuorumMode,
 ) -> Result<bool, RequestError> {
-    let obstacle = if level == Level::Linearizable {
-        Some("a sloppy quorum cannot be LINEARIZABLE; use another level, or a strict quorum")
-    } else if !cx.allows_sloppy_quorums {
-        Some("sloppy quorums are unavailable until every node has run a version later than 0.1.0")
-    } else {
-        None
-    };
+    let is_allowed = cx.peers.all_support(Feature::SloppyQuorums);
     match mode {
-        QuorumMode::Default => {
-            Ok(obstacle.is_none() && cx.keyspace().settings().engine == SLOPPY_QUORUM)
-        }
+        QuorumMode::Default => Ok(is_allowed
+            && level != Level::Linearizable
+            && cx.keyspace().settings().engine == SLOPPY_QUORUM),
         QuorumMode::Strict => Ok(false),
-        QuorumMode::Sloppy => obstacle.map_or(Ok(true), |it| Err(RequestError::invalid(it))),
+        QuorumMode::Sloppy if level == Level::Linearizable => Err(RequestError::invalid(
+            "a sloppy quorum cannot be LINEARIZABLE; use another level, or a strict quorum",
+        )),
+        QuorumMode::Sloppy if is_allowed => Ok(true),
+        QuorumMode::Sloppy => Err(RequestError::invalid(Feature::SloppyQuorums.refusal())),
     }
 }
 

@@ -101,7 +101,7 @@ pub(crate) enum RaftRequestFormat {
     Read(#[serde(with = "SessionReadFormat")] Read),
     Transaction(Transaction),
     Changes(ChangesRequest),
-    // These 3 require `Cluster::has_extended_raft`.
+    // These 3 require cluster version 3.
     Distributed(Box<DistributedTransaction>),
     Feed(Box<FeedRequest>),
     Bounds(BoundsRequest),

@@ -24,6 +24,11 @@ pub(super) enum ClientCommand {
     /// time in its window, and a quorum keyspace to one of its scheduled backups. Keyspaces with
     /// the local engine are not archived. Starting and stopping require the admin permission.
     Archive(admin::archive::ArchiveCommand),
+    /// Show or finalize a rolling upgrade
+    ///
+    /// Without a command, shows the status. Upgraded nodes keep to the formats of the cluster
+    /// version, so they can return to their previous release until the upgrade is finalized.
+    Upgrade(admin::upgrade::UpgradeCommand),
     #[command(flatten)]
     Restore(restore::RestoreCommand),
     #[command(flatten)]
@@ -38,6 +43,7 @@ impl ClientCommand {
             ClientCommand::Cluster(command) => Box::pin(command.run()).await,
             ClientCommand::Autoscale(command) => Box::pin(command.run()).await,
             ClientCommand::Archive(command) => Box::pin(command.run()).await,
+            ClientCommand::Upgrade(command) => Box::pin(command.run()).await,
             ClientCommand::Restore(command) => Box::pin(command.run(node_backups::open)).await,
             ClientCommand::Interchange(command) => Box::pin(command.run()).await,
         }

@@ -6,6 +6,7 @@
 
 mod admin;
 mod client;
+mod confirm;
 mod demo;
 mod log;
 mod manual;

@@ -15,7 +15,7 @@ use treering_lsm::{Db, Options};
 use treering_meta::StoredMeta;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{Cluster, Keyspace};
+use treering_replication::cluster::{Cluster, Feature, Keyspace};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::offline::{NodeStore, ReadError};
 use treering_replication::raft::offline::{StoredReplica, Transactions};
@@ -113,7 +113,7 @@ impl NodeBackups {
         let tablets = cluster.keyspaces().map(count).collect::<Result<_>>()?;
         let mut set =
             NodeBackups { backups, cluster, tablets, transactions: Transactions::default() };
-        if set.cluster.has_extended_raft() {
+        if set.cluster.allows(Feature::Transactions) {
             set.date_backups()?;
         }
         // A log can have transactions before its node has stored the state that allows them.

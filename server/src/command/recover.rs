@@ -1,9 +1,9 @@
 //! `treering recover`: shows the recovery plan, asks for confirmation and has the plan performed.
 
+use super::confirm::confirm;
 use crate::base::text::escape;
 use serde_json::{Value, json};
-use std::io::{BufRead, IsTerminal, Read};
-use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::exit::Result;
 use treering_cli::base::output;
 use treering_cli::connection::{Effect, Target};
 use treering_dataplane::base::wire::peer::planned_node::Fate;
@@ -60,7 +60,7 @@ impl RecoverCommand {
         }
         let planned_dead = ids(&plan, Fate::Dead);
         if !yes {
-            confirm(&planned_dead)?;
+            confirm(CONFIRMATION, &format!("--dead {} --yes", join(&planned_dead, ",")))?;
         }
         let dead = if dead.is_empty() { planned_dead } else { dead };
         let (confirmed_epoch, confirmed_plan) = (Some(plan.epoch), Some(plan.clone()));
@@ -87,23 +87,6 @@ async fn call(target: &Target, effect: Effect, request: RecoverRequest) -> Resul
         })
     };
     target.call(effect, request, send).await
-}
-
-fn confirm(dead: &[u64]) -> Result<()> {
-    let input = std::io::stdin();
-    if !input.is_terminal() {
-        return Err(Exit::Usage.with_message(format!(
-            "nothing was changed, because there is no terminal to confirm the plan; to perform \
-             it, pass --dead {} --yes",
-            join(dead, ",")
-        )));
-    }
-    output::print_stderr(&format!("This cannot be undone. Type \"{CONFIRMATION}\" to continue:"));
-    let mut answer = String::new();
-    match input.lock().take(256).read_line(&mut answer) {
-        Ok(_) if answer.trim() == CONFIRMATION => Ok(()),
-        _ => Err(Exit::Failed.with_message("not confirmed; nothing was changed")),
-    }
 }
 
 fn ids(plan: &RecoveryPlan, fate: Fate) -> Vec<u64> {

@@ -12,10 +12,12 @@
 //! | `slowness` | Compares the disk and the network with those of the peers. |
 //! | `watchdog` | Gives up leaderships while the node is stalled, slow, isolated or stopping. |
 //! | `resources` | Measures CPU and disk space. |
+//! | `engine_format` | Raises the format of the database with the cluster version. |
 //! | `engines` | Creates the built-in and the registered replication engines. |
 
 pub(crate) mod backup;
 pub(crate) mod balancing;
+pub(crate) mod engine_format;
 pub(crate) mod engines;
 pub(crate) mod healer;
 pub mod identity;

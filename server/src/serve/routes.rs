@@ -28,6 +28,7 @@ use treering_dataplane::base::wire::v1::archive_server::ArchiveServer;
 use treering_dataplane::base::wire::v1::autoscale_server::AutoscaleServer;
 use treering_dataplane::base::wire::v1::change_admin_server::ChangeAdminServer;
 use treering_dataplane::base::wire::v1::tablet_admin_server::TabletAdminServer;
+use treering_dataplane::base::wire::v1::upgrade_admin_server::UpgradeAdminServer;
 use treering_dataplane::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use treering_dataplane::net::tokens::{Right, Tokens};
 use treering_dataplane::service::{KvService, grpc_only, link_route, with_relay};
@@ -74,6 +75,9 @@ pub(super) fn services(
             )
             .add_service(
                 TabletAdminServer::new(admin.clone()).max_decoding_message_size(control_limit),
+            )
+            .add_service(
+                UpgradeAdminServer::new(admin.clone()).max_decoding_message_size(control_limit),
             )
             .add_service(
                 RecoveryServer::new(recovery.clone()).max_decoding_message_size(control_limit),

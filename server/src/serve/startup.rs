@@ -3,6 +3,7 @@
 use super::corruption;
 use crate::base::directory::create_private;
 use crate::node::backup::checkpoint;
+use crate::node::engine_format;
 use crate::node::identity::{self, Applicant, Identity};
 use crate::node::membership::copy_check::CopyCheck;
 use crate::node::membership::member_file::Member;
@@ -23,6 +24,7 @@ use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::tls::Certificates;
 use treering_lsm::{Db, Options};
 use treering_meta::{Address, StoredMeta};
+use treering_replication::cluster::ClusterVersion;
 use treering_replication::version::Record;
 
 /// The pause between two attempts to rejoin after corruption.
@@ -277,6 +279,7 @@ fn open(settings: &Settings) -> Result<Db> {
     let mut options = Options::default();
     options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
     options.blob_inline_length = Some(Record::stored_head_length);
+    options.format_version = Some(engine_format::of(ClusterVersion::default()));
     Db::open(&settings.data, options)
         .map_err(|source| Error::Database { path: settings.data.clone(), source })
 }

@@ -17,6 +17,7 @@
 
 use super::{HEARTBEAT_US, PHI_MAX, Peer, Peers};
 use crate::base::ids::NodeId;
+use crate::cluster::{ClusterVersion, Feature};
 
 const UNREACHABLE_COUNT: usize = 4;
 const IDLE_COUNT: usize = 1;
@@ -52,7 +53,7 @@ fn rotate(nodes: &[NodeId], last: &mut NodeId, count: usize) -> Vec<NodeId> {
 impl Peer {
     /// Returns whether the peer runs a version that needs a heartbeat at every tick.
     fn needs_heartbeats(&self) -> bool {
-        self.process != 0 && !self.answers_probes
+        self.process != 0 && !self.version.is_some_and(|it| it.allows(Feature::Probes))
     }
 }
 
@@ -131,22 +132,17 @@ impl Peers {
         }
     }
 
-    /// Records that the process whose heartbeat has just arrived answers probes. If that heartbeat
-    /// was a probe, the caller must answer it.
-    pub(crate) fn record_probe_support(&mut self, node: NodeId, is_probe: bool) {
+    /// Records the version of the process whose heartbeat has just arrived. If that heartbeat was a
+    /// probe, the caller must answer it.
+    pub(crate) fn record_version(&mut self, node: NodeId, version: ClusterVersion, is_probe: bool) {
         if let Some(peer) = self.by_node.get_mut(&node) {
-            (peer.answers_probes, peer.is_awaited) = (true, false);
+            (peer.version, peer.is_awaited) = (Some(version), !version.allows(Feature::Probes));
             peer.is_probe_due &= !is_probe;
         }
     }
 
-    /// Returns whether `node` has shown that it runs a version after 0.1.0.
-    pub(crate) fn answers_probes(&self, node: NodeId) -> bool {
-        self.by_node.get(&node).is_some_and(|peer| peer.answers_probes)
-    }
-
-    /// Returns whether any peer has shown that it runs version 0.1.0.
-    pub(crate) fn has_old_peer(&self) -> bool {
+    /// Returns whether any peer has shown that it does not answer probes.
+    pub(crate) fn has_peer_without_probes(&self) -> bool {
         self.by_node.values().any(|peer| peer.is_member && peer.needs_heartbeats())
     }
 

@@ -192,7 +192,7 @@ fn only_an_old_peer_gets_a_heartbeat_at_every_tick() {
             *counts.entry(node).or_default() += 1;
             peers.record_heartbeat(node, now_us, heartbeat(1000, now_us));
             if node != PEER {
-                peers.record_probe_support(node, false);
+                peers.record_version(node, ClusterVersion::V3, false);
             }
         }
     }

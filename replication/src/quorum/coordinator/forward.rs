@@ -11,6 +11,7 @@ use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
+use crate::cluster::Feature;
 use crate::protocol::{EngineContext, RequestId, shard_of_id};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
@@ -137,8 +138,9 @@ impl Forwards {
                 return self.local_writes.extend(origin.map(|origin| (origin, write)));
             }
             Some(node) => {
-                // Version 0.1.0 has one replay window for all shards of the sender.
-                let message_id = match io.cx.shard.index == 0 || io.cx.peers.answers_probes(node) {
+                // Otherwise the receiver has one replay window for all shards of the sender.
+                let has_window = io.cx.peers.supports(node, Feature::ShardedForwarding);
+                let message_id = match io.cx.shard.index == 0 || has_window {
                     true => message_id,
                     false => io
                         .cx

@@ -142,8 +142,8 @@ impl Coordinator {
     }
 
     /// Records that `peer` responds to queries for runs of tombstones.
-    pub(super) fn record_run_support(&mut self, cx: &EngineContext<'_>, peer: NodeId) {
-        self.skipping.record_support(cx, peer);
+    pub(super) fn record_run_contact(&mut self, peer: NodeId) {
+        self.skipping.record_contact(peer);
     }
 
     /// Starts a write, which this node coordinates in the role `actor` if it can.

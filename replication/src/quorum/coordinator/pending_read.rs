@@ -10,6 +10,7 @@ use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
+use crate::cluster::Feature;
 use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::level::is_satisfied;
 use crate::quorum::message::RecordPage;
@@ -145,7 +146,7 @@ impl PendingRead {
     ) -> bool {
         let can_respond = |node: &NodeId| match *node == cx.node {
             true => self.asked.is_empty(),
-            false => cx.peers.serves_digests(*node) == Some(true),
+            false => cx.peers.supports(*node, Feature::Digests),
         };
         // A hedge must not depend on the node that has not delivered the records.
         (fanout == Fanout::Minimal || !self.responses.is_empty())
@@ -188,7 +189,7 @@ impl PendingRead {
     /// Returns the target of a request for records, as far as `node` understands it.
     pub(super) fn target_for(&self, cx: &EngineContext<'_>, node: NodeId) -> ReadTarget {
         let mut target = self.read.target.clone();
-        if cx.peers.serves_digests(node) != Some(true) {
+        if !cx.peers.supports(node, Feature::Digests) {
             target.keep_only_byte_limit();
         }
         target
@@ -282,7 +283,7 @@ impl PendingRead {
     ) -> bool {
         !self.has_responded(node)
             && (fanout == Fanout::Unanswered || !self.asked.contains(&node))
-            && (!is_reverse || node == cx.node || cx.peers.serves_digests(node) == Some(true))
+            && (!is_reverse || node == cx.node || cx.peers.supports(node, Feature::Digests))
     }
 
     pub(super) fn has_responded(&self, node: NodeId) -> bool {

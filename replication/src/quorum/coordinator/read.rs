@@ -26,6 +26,7 @@ use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::Tablets;
+use crate::cluster::Feature;
 use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::level;
@@ -491,13 +492,10 @@ fn check(cx: &EngineContext<'_>, read: &Read, is_sloppy: bool) -> Result<TabletI
     let tablet = single_tablet(cx, &read.target)?;
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
-    let is_upgraded = |node| cx.peers.serves_digests(node) != Some(false);
+    let is_upgraded = |node| !cx.peers.lacks(node, Feature::Digests);
     if read.target.is_reverse() && !replicas.iter().copied().all(is_upgraded) {
         if !level::is_satisfied(cx, read.level, replicas, is_upgraded) {
-            return Err(RequestError::invalid(
-                "too many replicas run an older version that cannot scan in reverse; upgrade them, \
-                 or scan forward",
-            ));
+            return Err(RequestError::invalid(Feature::Digests.refusal()));
         }
         let can_respond = |node| is_upgraded(node) && cx.is_reachable(node);
         if !is_sloppy && !level::is_satisfied(cx, read.level, replicas, can_respond) {

@@ -11,14 +11,15 @@
 //! A query is retransmitted on the schedule of a read. After the hedge delay, it waits for silent
 //! replicas only if the read would need them too.
 //!
-//! Versions up to 0.2.0 ignore the messages. A query therefore waits only for the processes that
-//! have sent one, and have not left a query unanswered since.
+//! A query does not wait for a process that has left an earlier one unanswered, until that process
+//! sends one of these messages.
 
 use super::read_result::MergedResponses;
 use super::run_bounds::{RunThresholds, Window, between, sides};
 use crate::base::coding::put_postcard;
 use crate::base::id_table::IdTable;
 use crate::base::ids::NodeId;
+use crate::cluster::Feature;
 use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::Io;
 use crate::quorum::level::is_satisfied;
@@ -109,7 +110,8 @@ impl PartitionScan {
         }
         let counts = |node| self.read.level != Level::LocalQuorum || cx.is_in_same_datacenter(node);
         let replicas = cx.members(tablet_of(cx, &self.remaining.start)).read.iter().copied();
-        replicas.filter(|node| counts(*node) && cx.is_reachable(*node)).collect()
+        let has_runs = |node| node == cx.node || cx.peers.supports(node, Feature::TombstoneRuns);
+        replicas.filter(|node| counts(*node) && cx.is_reachable(*node) && has_runs(*node)).collect()
     }
 }
 
@@ -172,8 +174,8 @@ impl PendingQuery {
 #[derive(Debug, Default)]
 pub(super) struct Skipping {
     pending: IdTable<PendingQuery>,
-    /// For each peer, its latest process that is expected to respond to queries.
-    supporting: BTreeMap<NodeId, u64>,
+    /// For each peer that has left a query unanswered, the process that did so.
+    silent: BTreeMap<NodeId, u64>,
     pub(super) thresholds: RunThresholds,
     pub(super) skipped_count: u64,
 }
@@ -187,14 +189,12 @@ impl Skipping {
         self.pending.values().map(|pending| pending.scan.client)
     }
 
-    pub(super) fn record_support(&mut self, cx: &EngineContext<'_>, peer: NodeId) {
-        if self.supporting.insert(peer, cx.peers.process(peer)).is_none() {
-            self.supporting.retain(|node, _| cx.cluster.node(*node).is_some());
-        }
+    pub(super) fn record_contact(&mut self, peer: NodeId) {
+        self.silent.remove(&peer);
     }
 
-    fn has_support(&self, cx: &EngineContext<'_>, peer: NodeId) -> bool {
-        self.supporting.get(&peer) == Some(&cx.peers.process(peer))
+    fn is_silent(&self, cx: &EngineContext<'_>, peer: NodeId) -> bool {
+        self.silent.get(&peer) == Some(&cx.peers.process(peer))
     }
 
     /// Queries the replicas for their runs.
@@ -222,7 +222,7 @@ impl Skipping {
         (node, id): (NodeId, u64),
         runs: Vec<Run>,
     ) -> Option<Box<PartitionScan>> {
-        self.record_support(cx, node);
+        self.record_contact(node);
         let pending = self.pending.get_mut(&id).filter(|it| !it.has_reported(node))?;
         pending.reports.push((node, runs));
         self.finish_if_done(cx, id)
@@ -247,12 +247,12 @@ impl Skipping {
     }
 
     fn finish_if_done(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<Box<PartitionScan>> {
-        self.pending.get(&id).filter(|it| it.is_done(cx, |node| self.has_support(cx, node)))?;
+        self.pending.get(&id).filter(|it| it.is_done(cx, |node| !self.is_silent(cx, node)))?;
         let pending = self.pending.remove(&id)?;
         if pending.is_late {
-            for node in pending.silent_peers(cx) {
-                self.supporting.remove(&node);
-            }
+            self.silent.retain(|node, _| cx.cluster.node(*node).is_some());
+            let silent = pending.silent_peers(cx).into_iter();
+            self.silent.extend(silent.map(|node| (node, cx.peers.process(node))));
         }
         let PendingQuery { mut scan, query, reports, .. } = pending;
         scan.window = match scan.scope(cx) == query.scope {
@@ -309,7 +309,7 @@ impl Skipping {
                 continue;
             }
             io.cx.send(node, &Message::ProposeRun(proposal.clone()).encode());
-            if !self.has_support(io.cx, node) {
+            if self.is_silent(io.cx, node) {
                 // A response shows that the next scan can wait for this replica.
                 let message = Message::FindRuns { id: io.next_id(), query: scan.query(io.cx) };
                 io.cx.send(node, &message.encode());

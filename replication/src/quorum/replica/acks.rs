@@ -1,6 +1,7 @@
 //! Acknowledges the records of peers. The writes that complete with one sync share a message.
 
 use crate::base::ids::NodeId;
+use crate::cluster::Feature;
 use crate::protocol::{EngineContext, shard_of_id};
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::wire::{put_replicated, put_synced};
@@ -38,7 +39,7 @@ impl Acks {
 
     fn send_batches(&mut self, cx: &mut EngineContext<'_>) {
         for (node, ids) in batches(&mut self.0) {
-            if ids.len() > 1 && cx.peers.accepts_batches(node) {
+            if ids.len() > 1 && cx.peers.supports(node, Feature::Batches) {
                 cx.send_all([node], |bytes| put_synced(bytes, ids));
                 continue;
             }

@@ -107,7 +107,7 @@ impl Quorum {
                 self.on_response(cx, from, id, PeerResponse::Page(page))
             }
             Message::ProposeRun(proposal) => {
-                coordinator.record_run_support(io.cx, from);
+                coordinator.record_run_contact(from);
                 replica.propose_run(io, proposal);
             }
             Message::FindRuns { id, query } => {

@@ -1,6 +1,7 @@
 //! Reads the stored state of a group, one store request at a time.
 
 use crate::base::ids::Epoch;
+use crate::cluster::Feature;
 use crate::raft::io::lineage::Stage;
 use crate::raft::io::{Io, Purpose};
 use crate::raft::split::ancestor::{Ancestor, read_children};
@@ -159,7 +160,7 @@ impl Loading {
             }
             (Loading::Resident(mut opening), _) => {
                 opening.is_corrupt = true;
-                opening.resident.is_corrupt = io.cx.cluster.has_extended_raft();
+                opening.resident.is_corrupt = io.cx.cluster.allows(Feature::RaftRepair);
                 read_log(io, opening)
             }
             (Loading::Log(opening), Some(Page { entries, is_last })) => {

@@ -126,7 +126,7 @@ pub(crate) enum Message {
         since: Epoch,
         recency: Recency,
     },
-    // The following require `Cluster::has_extended_raft`.
+    // The following require cluster version 3.
     Commit(Box<CommitMessage>),
     LogRequest {
         end: Position,

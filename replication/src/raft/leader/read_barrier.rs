@@ -7,6 +7,7 @@
 //! heartbeats are repeated, and make a deposed leader step down.
 
 use crate::base::planted::{Bug, planted};
+use crate::cluster::Feature;
 use crate::raft::consensus::Consensus;
 use crate::raft::consensus::config::{Config, Member};
 use crate::raft::io::confirmation::Claim;
@@ -80,7 +81,7 @@ impl ReadBarrier {
         let (id, term) = (consensus.id(), consensus.term());
         let others = || config.all_voters().filter(|member| *member != id);
         let needs_heartbeats =
-            |node| !io.cx.peers.accepts_batches(node) && io.cx.is_reachable(node);
+            |node| !io.cx.peers.supports(node, Feature::Batches) && io.cx.is_reachable(node);
         let has_heartbeats = config.has_voters(&[id.node()])
             || others().any(|member| needs_heartbeats(member.node()));
         let context = match io.shared.round.id.filter(|_| !has_heartbeats) {
@@ -94,7 +95,9 @@ impl ReadBarrier {
             if io.shared.round.id.replace(context).is_none() {
                 io.cx.wake_after(0, ROUND_TOKEN);
             }
-            for member in others().filter(|member| io.cx.peers.accepts_batches(member.node())) {
+            for member in
+                others().filter(|member| io.cx.peers.supports(member.node(), Feature::Batches))
+            {
                 io.shared.round.add(Claim { range: io.range, term, member });
             }
         }

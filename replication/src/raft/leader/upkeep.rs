@@ -3,7 +3,7 @@
 use super::draft::Tail;
 use crate::base::ids::Epoch;
 use crate::base::planted::{Bug, planted};
-use crate::cluster::ChangeRetention;
+use crate::cluster::{ChangeRetention, Feature};
 use crate::raft::consensus::Consensus;
 use crate::raft::io::{Call, Io};
 use crate::raft::state::batch::Effect;
@@ -93,7 +93,7 @@ impl Upkeep {
         io.shared.builder.start(tail.generation);
         let empty_bytes = io.shared.builder.byte_count();
         cleared.into_iter().for_each(|slot| io.shared.builder.push(Effect::Clear { slot }));
-        if io.cx.cluster.has_extended_raft() && !planted(Bug::HistoryLossIgnored) {
+        if io.cx.cluster.allows(Feature::ChangeStreams) && !planted(Bug::HistoryLossIgnored) {
             self.update_history(io, consensus.term(), tail);
         }
         tail.version_min = self.history.end();

@@ -5,7 +5,7 @@ use super::events::{Replica, save_entry};
 use super::retention::Retention;
 use super::snapshot::{Backfill, Download, Snapshot};
 use crate::base::ids::Epoch;
-use crate::cluster::Phase;
+use crate::cluster::{Feature, Phase};
 use crate::raft::consensus::Position;
 use crate::raft::consensus::config::Config;
 use crate::raft::io::Io;
@@ -96,7 +96,8 @@ impl Replica {
         if std::mem::take(&mut self.is_corrupt) {
             self.repair_backoff.on_repaired(io.now_us());
         }
-        self.backfill = io.cx.cluster.has_extended_raft().then(|| Box::new(Backfill::new(applied)));
+        self.backfill =
+            io.cx.cluster.allows(Feature::ChangeStreams).then(|| Box::new(Backfill::new(applied)));
         // The store discards a corrupt block only once range deletes cover it. The same atomic
         // write restores the votes and the entries after the snapshot.
         writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.range)));

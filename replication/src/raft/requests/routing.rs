@@ -8,6 +8,7 @@ use super::translate;
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, RangeId, TabletId};
+use crate::cluster::Feature;
 use crate::protocol::{EngineContext, RequestId};
 use crate::raft::io::lineage::range_of;
 use crate::raft::io::message::{self, Message, Reply};
@@ -142,7 +143,7 @@ impl Pending {
         self.is_in_doubt = true;
         let timeout_ms = (self.deadline_us.saturating_sub(now_us) / 1000) as u32;
         let request = match &*self.request {
-            Request::Feed(it) if !cx.cluster.has_extended_raft() => {
+            Request::Feed(it) if !cx.cluster.allows(Feature::ChangeStreams) => {
                 Arc::new(it.poll.clone().into())
             }
             _ => Arc::clone(&self.request),

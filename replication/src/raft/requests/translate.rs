@@ -2,6 +2,7 @@
 
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::token::Token;
+use crate::cluster::{ClusterVersion, Feature};
 use crate::protocol::EngineContext;
 use crate::request::{
     CHANGES_WAIT_MS_MAX, DistributedTransaction, Entry, Level, ReadTarget, Request, RequestError,
@@ -57,23 +58,16 @@ pub(crate) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
     (1..=sizes.len()).find(is_enough).unwrap_or(1) as u8
 }
 
-/// Checks that every node can decode a request.
-#[cold]
-fn check_released(request: &Request) -> Result<(), RequestError> {
-    let feature = match request {
-        _ if request.transaction().is_some_and(|it| it.program().is_some()) => "DynamoDB tables",
-        Request::Distributed(_) => "transactions across partitions",
-        Request::Transaction(it) if it.is_extended() => {
-            "conditions on a range, and steps that change or keep a TTL,"
-        }
-        Request::Feed(it) if it.is_stream => "change streams",
-        Request::Bounds(_) => "change streams",
-        _ => return Ok(()),
-    };
-    Err(RequestError::invalid(format!(
-        "{feature} require every node to run a version later than 0.2.0; start or upgrade the \
-         other nodes"
-    )))
+/// Returns the newest feature that `request` uses.
+fn feature_of(request: &Request) -> Feature {
+    match request {
+        _ if request.transaction().is_some_and(|it| it.program().is_some()) => Feature::DynamoDb,
+        Request::Distributed(_) => Feature::Transactions,
+        Request::Transaction(it) if it.is_extended() => Feature::ExtendedSteps,
+        Request::Feed(it) if it.is_stream => Feature::ChangeStreams,
+        Request::Bounds(_) => Feature::ChangeStreams,
+        _ => Feature::RaftKeyspaces,
+    }
 }
 
 fn check_keyspaces(
@@ -100,8 +94,10 @@ fn check_keyspaces(
 pub(crate) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletId, RequestError> {
     let keyspace = cx.keyspace();
     request.check(keyspace.settings().tablets)?;
-    if !cx.cluster.has_extended_raft() {
-        check_released(request)?;
+    // The keyspace proves that the cluster has its engine, even if the version is not stored.
+    let version = cx.cluster.version().max(Feature::RaftKeyspaces.version());
+    if version < ClusterVersion::NEWEST && !version.allows(feature_of(request)) {
+        return Err(RequestError::invalid(feature_of(request).refusal()));
     }
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
     let tablet = keyspace.tablet_of(token);

@@ -18,7 +18,7 @@
 //!         10 | epoch u64               the group ends, because its tablet has split in that epoch
 //! ```
 //!
-//! The effects from 4 on require [`has_extended_raft`](crate::cluster::Cluster::has_extended_raft).
+//! The effects from 4 on require cluster version 3.
 //! The change stream needs only the effects 0, 1, 6 and 7 of a batch.
 
 use super::layout::{Slot, decode_record, put_record_head};

@@ -13,6 +13,7 @@ use super::keys::{
 use super::plain;
 use super::workload::{TIMEOUT_MS, Workload, get};
 use crate::base::ids::NodeId;
+use crate::cluster::Feature;
 use crate::node::Input;
 use crate::protocol::RequestId;
 use crate::request::{
@@ -169,7 +170,7 @@ impl Clients {
     /// Starts the next operation of an idle worker or watcher.
     pub(super) fn start_next(&mut self, sim: &mut Simulation<'_>, client: usize) {
         self.last_id += 1;
-        self.workload.is_extended = sim.cluster.has_extended_raft();
+        self.workload.is_extended = sim.cluster.allows(Feature::Transactions);
         let (partition, request) = match &self.clients[client].role {
             Role::Watcher(partition, it) => (*partition, it.clone().into()),
             _ => self.workload.next(self.last_id, sim.wall_ms()),

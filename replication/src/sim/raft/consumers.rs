@@ -12,7 +12,7 @@ use crate::base::token::Tablets;
 use crate::bulk::{
     ChangeStream, Segment, StreamError, StreamOptions, StreamRequestId, StreamStart,
 };
-use crate::cluster::Settings;
+use crate::cluster::{Feature, Settings};
 use crate::node::Input;
 use crate::protocol::RequestId;
 use crate::request::{ChangeHold, HOLD_MS_MAX, RequestError, Response};
@@ -98,7 +98,7 @@ impl Consumers {
             let delay_us = 5000 << sim.random.below(10);
             sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Consume(index)));
         }
-        if !sim.cluster.has_extended_raft() {
+        if !sim.cluster.allows(Feature::ChangeStreams) {
             return Ok(());
         }
         let Consumer { feed, call } = &mut self.consumers[index];

@@ -15,7 +15,7 @@ use super::event::RaftEvent;
 use super::history::{Call, Partition};
 use super::keys::{EXPIRING, KEYSPACES, PARTITIONS, is_splitting, keyspace, tablet_of};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, RangeId};
-use crate::cluster::{Command, HealingCommand, Phase, Tablet};
+use crate::cluster::{Command, Feature, HealingCommand, Phase, Tablet};
 use crate::node::Input;
 use crate::placement::ReplicationFactor;
 use crate::raft::inspect::group_key;
@@ -375,7 +375,7 @@ impl Faults {
             let event = RaftEvent::WriteThrough(partition, others(sim, &[leader]));
             sim.schedule(delay_us, SimEvent::Raft(event));
         }
-        if sim.cluster.has_extended_raft() {
+        if sim.cluster.allows(Feature::RaftRepair) {
             self.commits.await_deposed(sim.now_us + resume_us);
             let event = RaftEvent::TransactThrough(partition, others(sim, &[leader]));
             sim.schedule(ELECTION_US - 100_000, SimEvent::Raft(event));

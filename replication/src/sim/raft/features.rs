@@ -6,7 +6,7 @@ use super::keys::{KEYSPACES, keyspace};
 use super::splits;
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
-use crate::cluster::{ChangeRetention, Command, FeatureCommand, RAFT, Settings};
+use crate::cluster::{ChangeRetention, Command, Feature, FeatureCommand, RAFT, Settings};
 use crate::placement::ReplicationFactor;
 use crate::sim::Fault;
 use crate::sim::run::{SimEvent, Simulation};
@@ -105,7 +105,7 @@ impl Features {
             stream.gap_rule = GapRule::Always;
             *sim.fault_counts.entry("stream turned off").or_default() += 1;
         }
-        if !sim.cluster.has_extended_raft() {
+        if !sim.cluster.allows(Feature::ChangeStreams) {
             *sim.fault_counts.entry("raft extended late").or_default() += 1;
         }
         apply(sim, &FeatureCommand::KeepChanges(id, stream.retention.filter(|_| !turns_off)));

@@ -25,7 +25,7 @@ pub(super) use event::RaftEvent;
 
 use super::run::{CONVERGENCE_TIMEOUT_US, Protocol, SimEvent, Simulation};
 use super::{Fault, NodeStores, Plan, Report, SimRandom};
-use crate::cluster::RAFT;
+use crate::cluster::{Feature, RAFT};
 use crate::node::builtin_engine;
 use crate::protocol::Engine;
 use crate::raft::{Raft, RaftLimits};
@@ -159,7 +159,7 @@ impl RaftRun<'_> {
 
     /// Lets each consumer reach a consistent point, where it must have the records of its keyspace.
     fn compare_stream_replicas(&mut self) -> Result<(), String> {
-        if !self.sim.cluster.has_extended_raft() {
+        if !self.sim.cluster.allows(Feature::ChangeStreams) {
             return Ok(());
         }
         KEYSPACES.into_iter().for_each(|id| self.features.switch_stream(&mut self.sim, id));
@@ -319,7 +319,7 @@ impl RaftRun<'_> {
 
     /// Writes to each partition, lets the watchers catch up, and scans each partition.
     fn run_final_operations(&mut self) -> Result<(), String> {
-        if self.sim.cluster.has_extended_raft() {
+        if self.sim.cluster.allows(Feature::Transactions) {
             self.execute(PARTITIONS[0], |it, id| it.write_everywhere(PARTITIONS[0], id))?;
         }
         for partition in PARTITIONS {

@@ -12,6 +12,7 @@ mod compare;
 mod keyspaces;
 mod nodes;
 mod tablets;
+pub(crate) mod upgrade;
 
 use crate::status::render;
 use changes::{RetentionOptions, parse_keep_s};

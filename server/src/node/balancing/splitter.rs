@@ -13,7 +13,7 @@ use treering_dataplane::base::clock::Clock;
 use treering_dataplane::driver::Driver;
 use treering_meta::{Meta, automatic_max};
 use treering_replication::balance::{Split, SplitPolicy};
-use treering_replication::cluster::Keyspace;
+use treering_replication::cluster::{Feature, Keyspace};
 use treering_replication::node::Node;
 
 /// Leaders and the versions of nodes change without a change of the state.
@@ -53,7 +53,7 @@ impl Splitter {
                 sample_due = self.clock.elapsed() + self.sample_pause(self.clock.elapsed() - start);
             }
             let Some(Split { command, reason, .. }) = self.decide(policy) else { continue };
-            if !self.meta.can_split() {
+            if !self.meta.state().cluster.allows(Feature::Splits) {
                 if start >= warning_due {
                     warning_due = start + WARNING_INTERVAL;
                     let line = format!("{reason}; it splits once all nodes are up and upgraded");

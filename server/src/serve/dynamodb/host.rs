@@ -93,7 +93,7 @@ impl NodeHost {
         self.wait_for(poll_until(POLL_INTERVAL, is_settled)).await
     }
 
-    /// Creates a keyspace, and waits until all live nodes serve it. The command also extends Raft.
+    /// Creates a keyspace, and waits until all live nodes serve it.
     async fn create(&self, name: &str) -> Result<(), RequestError> {
         let _guard = self.creation.lock().await;
         if self.exists(name) {

@@ -16,6 +16,7 @@ use treering_dataplane::base::wire::v1::{
 };
 use treering_dataplane::net::tokens::Right;
 use treering_dataplane::service::convert::response::{new_error, to_status};
+use treering_replication::cluster::Feature;
 
 /// The command line waits for 30 s, and could not name the cause.
 const START_TIMEOUT: Duration = Duration::from_secs(25);
@@ -49,10 +50,10 @@ fn new_settings(last: &Settings, request: StartArchiveRequest) -> Result<Setting
 }
 
 impl ArchiveService {
-    /// Brings this node's record up to date, without extending Raft in a cluster that has none.
+    /// Brings this node's record up to date, unless the cluster version cannot have one.
     async fn catch_up(&self) -> Result<(), Status> {
         let meta = &self.admin.meta;
-        if meta.state().cluster.has_extended_raft() || !meta.has_leader() {
+        if meta.state().cluster.allows(Feature::Archive) || !meta.has_leader() {
             self.admin.commit(meta.replace_archive(meta.archive())).await?;
         }
         Ok(())

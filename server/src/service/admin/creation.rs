@@ -6,7 +6,7 @@ use crate::node::engines;
 use tonic::Status;
 use treering_dataplane::base::wire::v1::{CreateKeyspaceRequest, CreateKeyspaceResponse};
 use treering_meta::default_settings;
-use treering_replication::cluster::{ChangeRetention, Settings};
+use treering_replication::cluster::{ChangeRetention, Feature, Settings};
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::version::Conflict;
 
@@ -48,11 +48,8 @@ impl AdminService {
             if !["quorum", SLOPPY_QUORUM].contains(&&*settings.engine) {
                 return Err(invalid_argument("sloppy quorums require the quorum engine"));
             }
-            if !self.driver.inspect(|node| node.allows_sloppy_quorums()) {
-                return Err(invalid_argument(
-                    "sloppy quorums are unavailable until every node has run a version later than \
-                     0.1.0",
-                ));
+            if !self.driver.inspect(|node| node.allows(Feature::SloppyQuorums)) {
+                return Err(invalid_argument(Feature::SloppyQuorums.refusal()));
             }
             settings.engine = SLOPPY_QUORUM.to_owned();
         }

@@ -13,6 +13,7 @@ mod load_summary;
 mod status;
 mod tablets;
 mod until_revoked;
+mod upgrade;
 
 pub(crate) use archive::ArchiveService;
 pub(crate) use autoscale::AutoscaleService;

@@ -23,7 +23,7 @@ use treering_dataplane::base::wire::v1::{
 use treering_dataplane::net::status::fetch_status;
 use treering_meta::MetaState;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::cluster::{Keyspace, Phase};
+use treering_replication::cluster::{ClusterVersion, Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::version::Conflict;
@@ -46,6 +46,7 @@ impl AdminService {
         let is_auto_split_off = self.meta.observations().is_auto_split_off;
         let basics = NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            supported_version: ClusterVersion::NEWEST.number(),
             uptime_s: self.clock.elapsed().as_secs(),
             unreachable: ids(self.meta.unreachable()),
             relayed: ids(relayed),
@@ -188,7 +189,8 @@ impl AdminService {
             cluster: state.name.clone(),
             epoch: state.cluster.epoch().0,
             node: self.node.0,
-            has_extended_raft: state.cluster.has_extended_raft(),
+            has_extended_raft: state.cluster.version() >= ClusterVersion::V3,
+            cluster_version: state.cluster.version().number(),
             leader: leader.map_or(0, |leader| leader.0),
             ..StatusResponse::default()
         }

@@ -25,10 +25,7 @@ const LAYERS: [(&str, &str); 7] = [
         "base version placement cluster storage membership balance autoscale healing request \
          protocol bulk quorum raft local node sim compat",
     ),
-    (
-        "server",
-        "base client status settings node autoscale service console serve command compat",
-    ),
+    ("server", "base client status settings node autoscale service console serve command compat"),
 ];
 
 /// The layers whose own modules must not depend on each other in a cycle, at any depth.

@@ -101,7 +101,6 @@ fn invalid_settings_change_nothing() {
         assert!(error.contains(cause), "{line}: {error}");
     }
     assert_eq!(json_lines(&node, "keyspace list --json").len(), 1);
-    assert_eq!(json_lines(&node, "status --json")[0]["has_extended_raft"], false);
 }
 
 #[test]
