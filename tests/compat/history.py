@@ -1,9 +1,13 @@
-"""Access to the sources of the releases, from the git history."""
+"""Access to the sources of the releases, from the git history.
+
+As a program, builds the server of the given release and prints its path.
+"""
 
 import io
 import json
 import os
 import subprocess
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -52,3 +56,7 @@ def document(sources: Path, target: Path) -> Path:
             command, cwd=sources, env={**os.environ, "RUSTDOC": str(wrapper)}, check=True
         )
     return target / "doc"
+
+
+if __name__ == "__main__":
+    print(build_server(export_release(sys.argv[1])))

@@ -36,7 +36,7 @@ def check_refused(cluster: Cluster, cli: Path, keyspace: str | None) -> None:
 
 
 def await_enabled(cluster: Cluster, cli: Path) -> None:
-    """Waits until the leader has enabled the features for the existing raft keyspaces."""
+    """Waits until the leader has raised the cluster version to 3."""
 
     def is_enabled() -> bool:
         statuses = (cluster.output(it, "status", "--json", program=cli) for it in cluster.nodes)
@@ -68,4 +68,4 @@ def check_join_refused(cluster: Cluster, old: Path) -> None:
         if "upgrade that node" not in str(error):
             raise
     else:
-        raise CheckError("a released node joined after the new features were enabled")
+        raise CheckError("a released node joined a cluster whose version it lacks")

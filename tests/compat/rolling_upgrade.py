@@ -16,7 +16,6 @@ import tempfile
 import time
 from pathlib import Path
 
-import late_join
 import raft_features
 import splits
 from cluster import CheckError, Cluster
@@ -111,7 +110,7 @@ def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
                 report("  every keyspace has split while versions are mixed")
         elif node is not last:
             raft_features.check_refused(cluster, new, load.raft_keyspace)
-        elif load.raft_keyspace:
+        else:
             raft_features.await_enabled(cluster, new)
         reconfigure(cluster, load, joiner)
         if load.raft_keyspace:
@@ -173,6 +172,8 @@ def run(cluster: Cluster, old: Path, new: Path) -> None:
     try:
         upgrade(cluster, load, old, new)
         split(cluster, load, new)
+        cluster.output(cluster.nodes[0], "upgrade", "finalize", "--yes", program=new)
+        load.advance()
     finally:
         load.stop()
     report(
@@ -210,7 +211,9 @@ def check(release: str, old: Path, new: Path, keep: bool) -> bool:
     new = Path(shutil.copy(new, root / "treering-new"))
     cluster = Cluster(root, release, old)
     try:
-        late_join.check(root / "late-join", release, old, new)
+        with Cluster(root / "founded", release, old) as founded:
+            founded.add(program=new)
+            raft_features.check_join_refused(founded, old)
         run(cluster, old, new)
     except (CheckError, ChildProcessError, TimeoutError) as error:
         print(f"FAILED: {error}\nData and logs are in {root}", file=sys.stderr)

@@ -89,3 +89,28 @@ impl Fence {
         true
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use treering_dataplane::base::clock::Clock;
+    use treering_lsm::{Db, Options};
+
+    #[test]
+    fn older_binary_is_fenced_once_the_upgrade_is_finalized() {
+        let directory = tempfile::tempdir().unwrap();
+        let db = Db::open(directory.path(), Options::default()).unwrap();
+        let marks = Marks::load(db.clone(), db.default_keyspace().clone(), Clock::start()).unwrap();
+        let (sender, state) = watch::channel(Arc::<MetaState>::default());
+        let addresses = Arc::new(Addresses::new(state.clone()));
+        let fence = Fence::new(NodeId(1), String::new(), addresses, marks, state);
+        let stamp = |protocol| Some(Stamp { node: 2, protocol, ..Stamp::default() });
+        for (version, expected) in
+            [(ClusterVersion::V3, [true; 3]), (ClusterVersion::NEWEST, [false, false, true])]
+        {
+            sender.send_modify(|state| Arc::make_mut(state).cluster.raise(version));
+            let stamps = [None, stamp(0), stamp(PROTOCOL)];
+            assert_eq!(stamps.map(|it| fence.admit(it.as_ref())), expected, "{version}");
+        }
+    }
+}

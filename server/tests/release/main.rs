@@ -23,3 +23,4 @@ mod settings;
 mod stored_0_1_0;
 mod stored_0_2_0;
 mod stored_0_3_0;
+mod upgrade;

@@ -5,6 +5,7 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use treering_client::ErrorReason;
+use treering_replication::cluster::ClusterVersion;
 use treering_workspace_tests::{files, read, repository};
 
 const MARKER: &str = "<!-- The rest of this page is generated from the code. -->\n";
@@ -142,4 +143,13 @@ fn errors_page_lists_every_error() {
     for code in codes {
         assert!(page.contains(&format!("| {code} |")), "exit code {code} is missing");
     }
+}
+
+#[test]
+fn versions_page_lists_every_feature() {
+    let mut text = "| Version | Adds |\n| --- | --- |\n".to_owned();
+    for (earlier, version) in ClusterVersion::all().zip(ClusterVersion::all().skip(1)) {
+        text += &format!("| {version} | {} |\n", version.additions_since(earlier).join("; "));
+    }
+    assert_generated("docs/reference/versions.md", &text);
 }
