@@ -9,21 +9,17 @@
 
 #![cfg_attr(not(feature = "dynamodb"), allow(dead_code, reason = "its hooks stay unconditional"))]
 
-mod autoscale;
 pub mod base;
 pub mod client;
 #[doc(hidden)]
 pub mod command;
 mod compat;
-mod console;
 #[doc(hidden)]
 pub mod node;
 pub mod serve;
 #[doc(hidden)]
 pub mod service;
 pub mod settings;
-#[doc(hidden)]
-pub mod status;
 
 pub use command::run_command_line;
 #[doc(hidden)]

@@ -2,6 +2,8 @@
 //! replication layer and the gRPC services, and shuts them down in order.
 
 mod archive;
+mod autoscaler;
+mod console;
 mod control;
 mod corruption;
 mod credentials;
@@ -13,8 +15,6 @@ mod routes;
 mod startup;
 mod state_sync;
 
-use crate::autoscale::{Activity, Autoscaler, provisioner};
-use crate::console::Console;
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::identity::{self, Identity};
@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use treering_autoscaler::{Activity, Autoscaler};
 use treering_dataplane::admission::{Admission, MemoryPlan};
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::error::{Error, Result};
@@ -80,7 +81,7 @@ pub async fn serve_with(
     // Install the handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup())
         .map_err(|error| Error::Refused(format!("cannot install the SIGHUP handler: {error}")))?;
-    let open_provisioner = provisioner::prepare(&settings, &scaling)?;
+    let open_provisioner = autoscaler::prepare(&settings, &scaling)?;
     // Bind the ports before opening the database, so that a port conflict changes nothing on disk.
     let client_listener = accept::listen(settings.listen).await?;
     let peer_listener = accept::listen(settings.peer_listen).await?;
@@ -227,7 +228,7 @@ pub async fn serve_with(
         identity.cluster,
         incarnation,
     );
-    let console = Console::new(&settings, &admin, &autoscale, Arc::clone(&metrics));
+    let console = console::create(&settings, &admin, &autoscale, &metrics);
     let archiver = Archiver::spawn(&admin, targets).map_err(cannot_spawn)?;
     metrics.report_uploads_of(&archiver.worker);
     let own_admin = admin.clone();

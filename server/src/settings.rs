@@ -406,7 +406,7 @@ fn with_unit<S: serde::Serializer>(
     serializer.serialize_str(&format!("{}{unit}", bytes >> shift))
 }
 
-pub use crate::status::size::parse_bytes;
+pub use treering_status::size::parse_bytes;
 
 #[cfg(test)]
 mod tests {

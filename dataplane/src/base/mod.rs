@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub(crate) mod deferred_wake;
+pub mod directory;
 pub mod error;
 pub mod planted;
 pub mod poll;

@@ -1,6 +1,5 @@
 //! The lowest layer of the server: protobuf types, the clock, errors and small utilities.
 
-pub(crate) mod directory;
 pub mod text;
 
 pub use treering_dataplane::base::{clock, error};

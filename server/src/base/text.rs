@@ -1,3 +1,3 @@
 //! Escaping of user-supplied text for terminals and logs.
 
-pub use treering_cli::base::text::{Escaped, escape, escape_json, escape_message, is_unprintable};
+pub use treering_status::text::{Escaped, escape, escape_json, escape_message, is_unprintable};

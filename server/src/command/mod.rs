@@ -13,6 +13,7 @@ mod manual;
 mod node_backups;
 mod recover;
 mod resources;
+mod status;
 
 use crate::base::text::escape_message;
 use crate::node::identity::Identity;
@@ -227,17 +228,17 @@ fn restart(program: &Path) -> std::io::Error {
 }
 
 fn print_banner(settings: &Settings, dynamodb: Option<SocketAddr>, identity: Identity) {
+    let scheme = if settings.tls.is_some() { "https" } else { "http" };
     let mut banner = vec![
         format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
         format!("  clients  {}", settings.listen),
         format!("  peers    {}", settings.peer_listen),
-        format!("  console  {}", crate::console::url(settings)),
+        format!("  console  {scheme}://{}:{}/console/", settings.advertise, settings.listen.port()),
         format!("  data     {}", escape_message(&settings.data.display().to_string())),
         format!("  try      export TREERING_NODE='{}'", settings.listen),
         "           treering put oak '600 years'; treering get oak; treering status".to_owned(),
     ];
     if let Some(address) = dynamodb {
-        let scheme = if settings.tls.is_some() { "https" } else { "http" };
         let host = match address.ip().is_unspecified() || address.ip() == settings.listen.ip() {
             true => format!("{}:{}", settings.advertise, address.port()),
             false => address.to_string(),

@@ -10,8 +10,6 @@ use crate::node::monitoring::health::{
     RAFT_UNLOADABLE, corrupt_keyspaces, describe_corruption, holds_tablets,
 };
 use crate::service::AdminService;
-use crate::status::diagnosis::fold_gauge;
-use crate::status::health::{DISK_FULL, RAFT_COPYING};
 use std::path::Path;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -21,6 +19,8 @@ use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_lsm::Db;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
+use treering_status::diagnosis::fold_gauge;
+use treering_status::health::{DISK_FULL, RAFT_COPYING};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The node rejoins after this many checks in which the engines could have repaired the corruption,

@@ -2,7 +2,6 @@
 
 use super::archive::Archiver;
 use super::control;
-use crate::console::Console;
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::{
     AdminService, ArchiveService, AutoscaleService, PeerService, RecoveryService,
@@ -19,6 +18,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::server::{HealthReporter, HealthService};
+use treering_console::Console;
 use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::base::wire::peer::archive_worker_server::ArchiveWorkerServer;
 use treering_dataplane::base::wire::peer::peer_server::PeerServer;

@@ -1,7 +1,6 @@
 //! Opens the data directory and establishes which node it belongs to.
 
 use super::corruption;
-use crate::base::directory::create_private;
 use crate::node::backup::checkpoint;
 use crate::node::engine_format;
 use crate::node::identity::{self, Applicant, Identity};
@@ -19,6 +18,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use treering_dataplane::admission::MemoryPlan;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::directory::create_private;
 use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::tls::Certificates;

@@ -9,7 +9,7 @@ mod admin;
 mod peer;
 
 pub use admin::AdminService;
-pub(crate) use admin::{ArchiveService, AutoscaleService, STATUS_TIMEOUT, keyspace_status};
+pub(crate) use admin::{ArchiveService, AutoscaleService, keyspace_status};
 pub use peer::PeerService;
 pub(crate) use peer::RecoveryService;
 #[cfg(feature = "fuzz")]

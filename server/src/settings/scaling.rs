@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use treering_cli::base::duration::parse_seconds;
 use treering_dataplane::base::error::{Error, Result};
+use treering_status::duration::parse_seconds;
 
 /// The keys of [`PartialScaling`] in a configuration file.
 const KEYS: [&str; 11] = [

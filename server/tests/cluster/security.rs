@@ -119,7 +119,7 @@ fn expired_certificate_is_reported_by_the_log_and_the_status() {
     let mut admin = AdminClient::new(runtime.block_on(endpoint.connect()).unwrap());
     let mut diagnose = || {
         let status = runtime.block_on(admin.status(StatusRequest::default())).unwrap();
-        format!("{:?}", treering_server::status::diagnosis::diagnose(status.get_ref()))
+        format!("{:?}", treering_status::diagnosis::diagnose(status.get_ref()))
     };
     assert!(!diagnose().contains("certificate"));
     authority.end_year = 2020;

@@ -25,8 +25,8 @@ pub fn repository() -> PathBuf {
 /// Returns the repository's own files that have one of the `extensions`. Other top-level entries,
 /// such as a user's data directories and notes, are ignored.
 pub fn repository_files(extensions: &[&str]) -> Vec<PathBuf> {
-    let directories = "archive bench cli clients dataplane deploy docs dynamodb examples fuzz \
-        lsm replication server support tests tool";
+    let directories = "archive autoscaler bench cli clients console dataplane deploy docs \
+        dynamodb examples fuzz lsm meta replication server status support tests tool";
     let root = repository();
     let top_level = ["CHANGELOG.md", "CONTRIBUTING.md", "Cargo.toml", "README.md", "clippy.toml"];
     let top_level = top_level.iter().map(|name| root.join(name));

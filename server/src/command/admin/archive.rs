@@ -1,7 +1,6 @@
 //! `treering archive`: starts, inspects and stops the continuous backup.
 
-use crate::status::archive as render;
-use crate::status::size::parse_size;
+use crate::command::status::archive as render;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use treering_archive::restore::Archive;
@@ -16,6 +15,7 @@ use treering_client::proto::archive_client::ArchiveClient;
 use treering_client::proto::{
     ArchiveStatus, GetArchiveRequest, StartArchiveRequest, StopArchiveRequest,
 };
+use treering_status::size::parse_size;
 
 /// Every node tests the target during a start, and retries brief failures.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

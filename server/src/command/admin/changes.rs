@@ -1,6 +1,5 @@
 //! `keyspace keep-changes`, and `keyspace create --keep-changes`.
 
-use crate::status::size::parse_size;
 use treering_cli::base::duration::parse_seconds;
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::connection::Target;
@@ -10,6 +9,7 @@ use treering_client::proto::{
     ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceResponse,
     CreateKeyspaceWithChangesRequest, KeepChangesRequest,
 };
+use treering_status::size::parse_size;
 
 const FEATURE: &str = "change streams";
 

@@ -1,11 +1,12 @@
 //! The output of `keyspace list`.
 
-use crate::status::render::settings_json;
-use crate::status::{retention, tablets};
+use crate::command::status::render::settings_json;
+use crate::command::status::retention;
 use treering_cli::base::output::json_line;
 use treering_cli::base::text::{align_columns, escape};
 use treering_cli::options::factor::format_factor;
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
+use treering_status::tablets::{is_fixed, split_target};
 
 /// Returns a table with a heading and one line per keyspace. The last column appears only if a
 /// keyspace keeps changes.
@@ -25,10 +26,10 @@ fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
         true => "last-writer-wins",
         false => "siblings",
     };
-    let splits = match tablets::split_target(keyspace) {
+    let splits = match split_target(keyspace) {
         Some(target) if target as usize == keyspace.tablets.len() => " (splitting)".to_owned(),
         Some(target) => format!(" (splitting to {target})"),
-        None if tablets::is_fixed(keyspace) => " (fixed)".to_owned(),
+        None if is_fixed(keyspace) => " (fixed)".to_owned(),
         None => String::new(),
     };
     [

@@ -14,7 +14,7 @@ mod nodes;
 mod tablets;
 pub(crate) mod upgrade;
 
-use crate::status::render;
+use crate::command::status::render;
 use changes::{RetentionOptions, parse_keep_s};
 use clap::Subcommand;
 use compare::Comparison;

@@ -1,7 +1,6 @@
 //! The subcommands of `treering node`.
 
 use super::{POLL_INTERVAL, fetch_status};
-use crate::status::availability::stop_obstacles;
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use treering_cli::base::exit::{Exit, Result};
@@ -9,6 +8,7 @@ use treering_cli::base::output;
 use treering_cli::connection::Target;
 use treering_cli::connection::target::{admin_client, call};
 use treering_client::proto::{ChangeNodeRequest, RemoveNodeRequest, StopMovesRequest};
+use treering_status::availability::stop_obstacles;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum Switch {

@@ -1,6 +1,5 @@
 //! The process of one demo node.
 
-use crate::status::diagnosis::DEMO_CLUSTER;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStdout, Command};
+use treering_status::diagnosis::DEMO_CLUSTER;
 
 /// A node of the demo, which may or may not be running.
 pub(super) struct DemoNode {

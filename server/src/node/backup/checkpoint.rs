@@ -8,11 +8,11 @@
 //! Copies made by other tools, and checkpoints taken while the cluster had a single node, have no
 //! marker. `copy_check` detects those with the help of the peers.
 
-use crate::base::directory::create_private;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::directory::create_private;
 use treering_dataplane::base::error::{Error, Result};
 use treering_lsm::Db;
 

@@ -4,11 +4,11 @@
 //! and intact. A node evaluates this again after it has stopped responding. Of two corrupt nodes
 //! that share a tablet, at most one can therefore discard its data.
 
-use crate::status::availability::{sets_with_data, unfitness};
-use crate::status::diagnosis::fold_gauge;
 use treering_dataplane::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
+use treering_status::availability::{sets_with_data, unfitness};
+use treering_status::diagnosis::fold_gauge;
 
 const CORRUPT: &str = "has corrupt data too";
 
@@ -64,8 +64,8 @@ fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::health::RAFT_COPYING;
     use treering_dataplane::base::wire::v1::{Gauge, TabletStatus};
+    use treering_status::health::RAFT_COPYING;
 
     fn gauge(name: &str) -> Gauge {
         Gauge { keyspace: "trees".to_owned(), name: name.to_owned(), value: 1 }

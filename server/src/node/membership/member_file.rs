@@ -3,11 +3,11 @@
 //! It has two lines: a [`Member`] as JSON, and the SHA-256 of that line. The storage engine ignores
 //! its name. It is only a copy, which the running node keeps up to date.
 
-use crate::base::directory::replace_file;
 use crate::node::identity::Identity;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
+use treering_dataplane::base::directory::replace_file;
 use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::net::tokens::hash;
 use treering_meta::{MetaState, decode, encode};

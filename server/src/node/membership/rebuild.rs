@@ -13,7 +13,6 @@
 
 use super::member_file::Member;
 use super::set_aside::{CORRUPT_PREFIX, SetAside};
-use crate::base::directory::{create_private, replace_file};
 use crate::node::backup::checkpoint;
 use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,7 @@ use std::fs::{DirEntry, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use treering_dataplane::base::directory::{create_private, replace_file};
 use treering_dataplane::base::error::{Error, Result};
 use treering_lsm::file::name::{BALLAST, is_ignored};
 use treering_meta::{decode, encode};

@@ -1,10 +1,10 @@
 //! The conditions that `status` and the event log report as faults of a node.
 
 use crate::node::identity;
-use crate::status::health::{DISK_FULL, LEADERLESS, STORAGE_FAILED};
 use std::collections::BTreeSet;
 use treering_lsm::{Db, Degradation, HealthReport, HealthState};
 use treering_meta as meta;
+use treering_status::health::{DISK_FULL, LEADERLESS, STORAGE_FAILED};
 
 // The gauges of the `raft` engine that indicate a fault.
 pub(crate) const RAFT_LEADERLESS: &str = "raft leaderless";

@@ -6,10 +6,8 @@
 //! | `events` | Logs the cluster and health changes that concern an operator. |
 //! | `health` | Classifies storage faults and Raft faults. |
 //! | `outage` | Counts the tablets that an outage affects. |
-//! | `tables` | Selects the DynamoDB tables to report by name. |
 
 pub mod events;
 pub(crate) mod health;
 pub mod metrics;
 pub(crate) mod outage;
-pub(crate) mod tables;

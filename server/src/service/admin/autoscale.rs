@@ -1,11 +1,11 @@
 //! The `Autoscale` gRPC service, which `treering autoscale` calls.
 
 use super::authorize::authorize_cluster_call;
-use crate::autoscale::Activity;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
+use treering_autoscaler::Activity;
 use treering_dataplane::base::wire::v1::autoscale_client::AutoscaleClient;
 use treering_dataplane::base::wire::v1::autoscale_server::Autoscale;
 use treering_dataplane::base::wire::v1::autoscale_settings::Mode as WireMode;

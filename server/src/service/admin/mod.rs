@@ -18,4 +18,4 @@ mod upgrade;
 pub(crate) use archive::ArchiveService;
 pub(crate) use autoscale::AutoscaleService;
 pub use cluster::AdminService;
-pub(crate) use status::{STATUS_TIMEOUT, keyspace_status};
+pub(crate) use status::keyspace_status;

@@ -29,7 +29,7 @@ use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::version::Conflict;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
-pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a peer's status if it includes the Merkle roots of the peer's tablets.
 const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -25,7 +25,7 @@ const LAYERS: [(&str, &str); 7] = [
         "base version placement cluster storage membership balance autoscale healing request \
          protocol bulk quorum raft local node sim compat",
     ),
-    ("server", "base client status settings node autoscale service console serve command compat"),
+    ("server", "base client settings node service serve command compat"),
 ];
 
 /// The layers whose own modules must not depend on each other in a cycle, at any depth.
@@ -96,6 +96,42 @@ fn only_compat_uses_the_released_replication_interface() {
         files.partition(|file| sources.iter().any(|it| file.starts_with(it.join("compat"))));
     assert!(!adapters.is_empty(), "the search finds nothing");
     assert!(others.is_empty(), "{others:#?}");
+}
+
+#[test]
+fn only_the_commands_use_the_cli_crate() {
+    let server = repository().join("server/src");
+    let users =
+        files(&server, &["rs"]).into_iter().filter(|it| read(it).contains("treering_cli::"));
+    let is_allowed = |file: &std::path::PathBuf| {
+        ["command", "compat"].iter().any(|it| file.starts_with(server.join(it)))
+    };
+    let (commands, others): (Vec<_>, Vec<_>) = users.partition(is_allowed);
+    assert!(!commands.is_empty(), "the search finds nothing");
+    assert!(others.is_empty(), "{others:#?}");
+    for package in ["autoscaler", "console", "dataplane", "meta", "status"] {
+        assert!(!dependencies(package).iter().any(|it| it == "cli"), "{package} depends on cli");
+    }
+}
+
+#[test]
+fn the_cli_crate_depends_on_neither_the_engine_nor_replication() {
+    for (package, expected) in [
+        ("cli", &["archive", "client", "status"][..]),
+        ("archive", &["client"]),
+        ("status", &["client"]),
+        ("clients/rust", &[]),
+    ] {
+        assert_eq!(dependencies(package), expected, "{package}");
+    }
+}
+
+/// Returns the crates of the workspace that `package` uses outside its tests, without their prefix.
+fn dependencies(package: &str) -> Vec<String> {
+    let manifest = read(&repository().join(package).join("Cargo.toml"));
+    let lines = manifest.lines().take_while(|line| *line != "[dev-dependencies]");
+    let names = lines.filter_map(|line| line.strip_prefix("treering-")?.split([' ', '.']).next());
+    names.map(str::to_owned).collect()
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use super::event::{Event, format_ids};
 use crate::base::text::escape;
 use crate::node::monitoring::health::StorageFault;
-use crate::status::health::{describe_certificate, describe_skew, is_skewed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 use treering_replication::base::ids::NodeId;
 use treering_replication::membership::SKEW_MAX_MS;
+use treering_status::health::{describe_certificate, describe_skew, is_skewed};
 
 /// A node that has just started reports the absence of a leader only after this long.
 const ELECTION_GRACE: Duration = Duration::from_secs(10);

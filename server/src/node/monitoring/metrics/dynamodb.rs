@@ -1,7 +1,6 @@
 //! The metrics of DynamoDB tables.
 
 use super::label::label_value;
-use crate::node::monitoring::tables::top_tables;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -10,6 +9,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
+use treering_console::top_tables;
 use treering_dataplane::base::wire::peer::{TableSummary, table_summary::Table};
 use treering_dynamodb::Gateway;
 

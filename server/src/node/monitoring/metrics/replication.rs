@@ -3,9 +3,9 @@
 use crate::node::monitoring::health::{
     RAFT_LEADERLESS, RAFT_MOVABLE_LEADERS, RAFT_UNLOADABLE, RAFT_UNUSABLE,
 };
-use crate::status::health::{RAFT_CHANGE_BYTES, RAFT_COPYING, RAFT_LEADERS};
 use prometheus_client::metrics::MetricType;
 use treering_replication::quorum::metrics as quorum;
+use treering_status::health::{RAFT_CHANGE_BYTES, RAFT_COPYING, RAFT_LEADERS};
 
 /// How a value that a replication engine reports is exported to Prometheus.
 pub(super) struct ReplicationMetric {
