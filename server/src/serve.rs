@@ -24,7 +24,7 @@ use crate::node::monitoring::metrics::Metrics;
 use crate::node::watchdog::Watchdog;
 use crate::node::{healer, slowness};
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService};
-use crate::settings::{Scaling, Settings};
+use crate::settings::{Config, Settings};
 use archive::{Archiver, Targets};
 use state_sync::StateSync;
 use std::convert::Infallible;
@@ -50,6 +50,9 @@ use treering_replication::base::ids::NodeId;
 use treering_replication::node::Node;
 use treering_replication::storage::{LsmStore, record_options};
 
+#[doc(hidden)]
+pub use crate::compat::scaling::serve_with;
+
 /// How long in-flight requests may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A joining node logs a warning if it has not received the cluster metadata after this long.
@@ -66,13 +69,12 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
     started: impl FnOnce(&Settings, Identity),
 ) -> Result<()> {
-    serve_with(settings, Scaling::default(), stop, started).await
+    serve_config(Config::new(settings), stop, started).await
 }
 
-/// Like [`serve`], with explicit scaling settings.
-pub async fn serve_with(
-    settings: Settings,
-    scaling: Scaling,
+/// Like [`serve`], with all settings.
+pub async fn serve_config(
+    config: Config,
     stop: impl Future<Output = ()>,
     started: impl FnOnce(&Settings, Identity),
 ) -> Result<()> {
@@ -81,16 +83,17 @@ pub async fn serve_with(
     // Install the handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup())
         .map_err(|error| Error::Refused(format!("cannot install the SIGHUP handler: {error}")))?;
-    let open_provisioner = autoscaler::prepare(&settings, &scaling)?;
+    let open_provisioner = autoscaler::prepare(&config)?;
+    let Config { node: settings, scaling, .. } = config;
     // Bind the ports before opening the database, so that a port conflict changes nothing on disk.
     let client_listener = accept::listen(settings.listen).await?;
     let peer_listener = accept::listen(settings.peer_listen).await?;
-    scaling.check_dynamodb(&settings)?;
+    config.dynamodb.check(&settings)?;
     #[cfg(feature = "dynamodb")]
-    let mut dynamodb = dynamodb::DynamoDb::bind(&scaling).await?;
+    let mut dynamodb = dynamodb::DynamoDb::bind(&config.dynamodb).await?;
     let certificates = credentials::load_certificates(&settings)?;
     let tokens = settings.tokens.as_deref().map(Tokens::load).transpose()?.map(Arc::new);
-    let targets = Targets::new(&settings, &scaling)?;
+    let targets = Targets::new(&settings, &config.archive)?;
     let dialer = settings.dialer();
     let advertised = |port| format!("{}:{port}", settings.advertise);
     let [peer, client] = [settings.peer_listen, settings.listen]

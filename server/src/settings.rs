@@ -2,9 +2,13 @@
 //!
 //! Flags take precedence over environment variables, which take precedence over the configuration
 //! file. [`PartialSettings`] holds the values that were specified, and
-//! [`PartialSettings::complete`] turns them into validated [`Settings`].
+//! [`PartialSettings::complete`] turns them into validated [`Settings`]. [`Config`] adds the
+//! settings for scaling, the DynamoDB API and the archive.
 
-mod log_filter;
+mod archive;
+mod config;
+mod dynamodb;
+pub(crate) mod log_filter;
 mod memory;
 mod scaling;
 
@@ -18,12 +22,19 @@ use treering_dataplane::net::dial::Dialer;
 use treering_lsm::base::options::MEMORY_LIMIT_MIN;
 use treering_replication::placement::WEIGHT_MAX;
 
+pub use archive::ArchiveSettings;
+pub use config::Config;
+pub use dynamodb::DynamoDbSettings;
 pub(crate) use memory::available_memory_bytes;
-pub use scaling::{MoveBandwidth, PartialScaling, Scaling};
+pub use scaling::{MoveBandwidth, ScalingSettings};
+pub(crate) use {archive::PartialArchiveSettings, config::PartialConfig};
+pub(crate) use {dynamodb::PartialDynamoDbSettings, scaling::PartialScalingSettings};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::PartialSettings as Given;
+#[doc(hidden)]
+pub use crate::compat::scaling::{PartialScaling, Scaling};
 
 const EXPOSED: &str = "exposes the node to the network; configure TLS with tokens or client \
     certificates, or pass --insecure if the network is trusted";

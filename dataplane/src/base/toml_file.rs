@@ -27,14 +27,14 @@ pub(crate) fn parse_secret<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Re
     })
 }
 
-/// Like [`parse`], but parses the top-level `keys` as `U`, and the others as `T`.
-pub fn parse_split<T: DeserializeOwned, U: DeserializeOwned>(
-    path: &Path,
-    bytes: &[u8],
-    keys: &[&str],
-) -> Result<(T, U)> {
-    let others = parse_keys(path, bytes, keys, |key| !keys.contains(&key))?;
-    Ok((others, parse_keys(path, bytes, &[], |key| keys.contains(&key))?))
+/// Like [`parse`], but skips the top-level `keys`.
+pub fn parse_except<T: DeserializeOwned>(path: &Path, bytes: &[u8], keys: &[&str]) -> Result<T> {
+    parse_keys(path, bytes, keys, |key| !keys.contains(&key))
+}
+
+/// Like [`parse`], but skips everything except the top-level `keys`.
+pub fn parse_only<T: DeserializeOwned>(path: &Path, bytes: &[u8], keys: &[&str]) -> Result<T> {
+    parse_keys(path, bytes, &[], |key| keys.contains(&key))
 }
 
 /// Parses the wanted keys. The error for an unknown key also lists `other_keys` as valid.

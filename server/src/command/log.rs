@@ -1,17 +1,17 @@
 //! The server's log: filtering, formatting and the escaping of user text.
 
 use crate::base::text::{escape_json, escape_message};
-use crate::settings::Settings;
+use crate::settings::{Settings, log_filter};
 use std::fmt::Debug;
 use std::io::{self, IsTerminal, Write};
 use tracing::field::Field;
 use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::field::MakeExt;
-use tracing_subscriber::filter::{FilterExt, LevelFilter, ParseError, Targets, filter_fn};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, Targets, filter_fn};
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
-use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::error::Result;
 
 /// These crates can log the responses of a target, which may quote credentials. They are off unless
 /// the filter names them.
@@ -19,8 +19,7 @@ const QUIET_CRATES: [&str; 2] = ["object_store", "reqwest"];
 
 /// Sends the log of this process to standard error.
 pub(super) fn init(settings: &Settings) -> Result<()> {
-    let filter = settings.log.parse();
-    let filter = filter.map_err(|error: ParseError| Error::setting("log", error.to_string()))?;
+    let filter = log_filter::parse(&settings.log)?;
     subscriber(filter, settings.log_json, io::stderr().is_terminal(), io::stderr).init();
     Ok(())
 }

@@ -18,7 +18,7 @@ mod status;
 use crate::base::text::escape_message;
 use crate::node::identity::Identity;
 use crate::serve;
-use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings};
+use crate::settings::{Config, PartialConfig, Settings};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use client::ClientCommand;
 use manual::ManualCommand;
@@ -96,19 +96,14 @@ struct Serve {
     #[arg(long, env = "TREERING_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    overrides: PartialSettings,
-    #[command(flatten)]
-    scaling: PartialScaling,
+    overrides: PartialConfig,
 }
 
 impl Serve {
-    fn settings(self) -> std::result::Result<(Settings, Scaling), Error> {
-        let file = self.config.map(|path| PartialScaling::read_all(&path)).transpose()?;
-        let (settings, scaling) = file.unwrap_or_default();
-        let settings = self.overrides.or(settings).complete()?;
-        let scaling = self.scaling.or(scaling).complete()?;
-        scaling.check(&settings)?;
-        Ok((settings, scaling))
+    fn complete(self) -> Result<Config> {
+        let file = self.config.map(|path| PartialConfig::read(&path)).transpose();
+        let config = file.and_then(|file| self.overrides.or(file.unwrap_or_default()).complete());
+        config.map_err(command_error)
     }
 }
 
@@ -162,10 +157,8 @@ fn command_error(error: Error) -> CommandError {
 }
 
 fn print_config(serve: Serve) -> Result<()> {
-    // TOML cannot hold every value, such as a path that is not UTF-8.
-    let (settings, scaling) = serve.settings().map_err(command_error)?;
-    let text = toml::to_string(&settings).and_then(|text| Ok(text + &toml::to_string(&scaling)?));
-    output::print(text.map_err(|error| command_error(Error::setting("config", error.to_string())))?)
+    let text = serve.complete()?.to_toml();
+    output::print(text.map_err(|detail| command_error(Error::setting("config", detail)))?)
 }
 
 fn generate_token(name: &str, rights: &str, is_access_key: bool) -> Result<()> {
@@ -197,17 +190,17 @@ fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 fn run(serve: Serve, may_restart: bool) -> Result<()> {
-    let (settings, mut scaling) = serve.settings().map_err(command_error)?;
+    let mut config = serve.complete()?;
     // Without it, the local provisioner reports an error when it is first used.
-    scaling.program = std::env::current_exe().ok();
-    log::init(&settings).map_err(command_error)?;
-    resources::configure(&settings);
-    let program = scaling.program.clone().filter(|_| may_restart);
+    config.program = std::env::current_exe().ok();
+    log::init(&config.node).map_err(command_error)?;
+    resources::configure(&config.node);
+    let program = config.program.clone().filter(|_| may_restart);
     block_on(async {
         let mut stop = std::pin::pin!(shutdown_signal());
-        let dynamodb = scaling.dynamodb_listen;
+        let dynamodb = config.dynamodb.listen;
         let started = |settings: &Settings, identity| print_banner(settings, dynamodb, identity);
-        let result = serve::serve_with(settings, scaling, &mut stop, started).await;
+        let result = serve::serve_config(config, &mut stop, started).await;
         let (Err(Error::Corrupt(cause)), Some(program)) = (&result, program) else {
             return result.map_err(command_error);
         };

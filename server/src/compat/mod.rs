@@ -8,6 +8,7 @@ pub mod keyspace_names;
 mod metrics;
 pub(crate) mod moved;
 mod renamed;
+pub(crate) mod scaling;
 
 use crate::node::engines::register_replication_engine;
 use treering_dataplane::base::error::Result;

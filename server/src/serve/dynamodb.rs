@@ -11,7 +11,7 @@ mod host;
 use super::startup::reject_clients;
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::AdminService;
-use crate::settings::{Scaling, Settings};
+use crate::settings::{DynamoDbSettings, Settings};
 use archive::NodeArchive;
 use host::NodeHost;
 use std::sync::Arc;
@@ -45,9 +45,9 @@ pub(super) struct DynamoDb {
 
 impl DynamoDb {
     /// Binds the port, if one is set. It serves nothing until [`DynamoDb::start`].
-    pub(super) async fn bind(scaling: &Scaling) -> Result<DynamoDb> {
+    pub(super) async fn bind(settings: &DynamoDbSettings) -> Result<DynamoDb> {
         let mut dynamodb = DynamoDb::default();
-        let Some(address) = scaling.dynamodb_listen else { return Ok(dynamodb) };
+        let Some(address) = settings.listen else { return Ok(dynamodb) };
         let listener = TcpListener::bind(address).await.map_err(|error| {
             Error::Refused(format!(
                 "cannot listen on {address}: {error}; choose another --dynamodb-listen"

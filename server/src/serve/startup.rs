@@ -7,7 +7,7 @@ use crate::node::identity::{self, Applicant, Identity};
 use crate::node::membership::copy_check::CopyCheck;
 use crate::node::membership::member_file::Member;
 use crate::node::membership::rebuild::{Rebuild, Rejoin};
-use crate::settings::{Scaling, Settings};
+use crate::settings::{ScalingSettings, Settings};
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 use std::fs::File;
@@ -42,7 +42,7 @@ const FREE_BYTES_MIN: u64 = 1 << 20;
 /// the node has replaced a corrupt database.
 pub(super) async fn open_and_identify(
     settings: &Settings,
-    scaling: &Scaling,
+    scaling: &ScalingSettings,
     address: &mut Address,
     (peer_listener, certificates): (&TcpListener, &Option<Arc<Certificates>>),
     clock: Clock,

@@ -1,20 +1,14 @@
-//! The settings for forming, balancing, healing and resizing a cluster, for the DynamoDB port and
-//! for the archive.
-//!
-//! They share the flags, the environment and the configuration file with [`super::Settings`], but
-//! are separate types, because programs construct that one field by field.
+//! The settings for forming, balancing, healing and resizing a cluster.
 
-use super::{PartialSettings, check_peer_addresses, parse_bytes, with_unit};
+use super::{check_peer_addresses, parse_bytes, with_unit};
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use treering_dataplane::base::error::{Error, Result};
 use treering_status::duration::parse_seconds;
 
-/// The keys of [`PartialScaling`] in a configuration file.
-const KEYS: [&str; 11] = [
+/// The keys of [`PartialScalingSettings`] in a configuration file.
+pub(super) const KEYS: [&str; 8] = [
     "founders",
     "balance",
     "auto-split",
@@ -23,9 +17,6 @@ const KEYS: [&str; 11] = [
     "move-bandwidth",
     "cpu-limit",
     "provisioner",
-    "dynamodb-listen",
-    "s3-config",
-    "archive-key",
 ];
 /// A shorter delay would not exceed the time that it takes to detect a failure.
 const REBUILD_DELAY_S_MIN: u32 = 5;
@@ -33,61 +24,48 @@ const REBUILD_DELAY_S_MIN: u32 = 5;
 /// Scaling settings from flags, environment variables or a file, before validation and defaults.
 #[derive(Args, Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-#[non_exhaustive]
-pub struct PartialScaling {
+pub(crate) struct PartialScalingSettings {
     /// Peer addresses of the nodes that form a new cluster together, comma-separated and the same
     /// on every node. They start a cluster only if they and the --join addresses all respond, and
     /// none has data; otherwise an empty node joins through them
     #[arg(long, env = "TREERING_FOUNDERS", value_name = "HOST:PORT", value_delimiter = ',')]
-    pub founders: Option<Vec<String>>,
+    pub(crate) founders: Option<Vec<String>>,
     /// Move tablets away from nodes that are much busier or fuller than their weight warrants. The
     /// value on the metadata leader applies [default: true]
     #[arg(long, env = "TREERING_BALANCE", num_args = 0..=1, default_missing_value = "true")]
-    pub balance: Option<bool>,
+    pub(crate) balance: Option<bool>,
     /// Split tablets as the data, the load or the cluster grows. The value on the metadata leader
     /// applies [default: true]
     #[arg(long, env = "TREERING_AUTO_SPLIT", num_args = 0..=1, default_missing_value = "true")]
-    pub auto_split: Option<bool>,
+    pub(crate) auto_split: Option<bool>,
     /// Split the tablets of a keyspace once most of them are larger than this, at least 1MiB. The
     /// value on the metadata leader applies [default: 5GiB]
     #[arg(long, env = "TREERING_TABLET_SIZE", value_name = "SIZE")]
-    pub tablet_size: Option<String>,
+    pub(crate) tablet_size: Option<String>,
     /// Rebuild the replicas of a node on the others once it has been down for this long, such as
     /// 90s, 2h or never. The value on the metadata leader applies [default: 15m]
     #[arg(long, env = "TREERING_REBUILD_AFTER", value_name = "DURATION")]
-    pub rebuild_after: Option<String>,
+    pub(crate) rebuild_after: Option<String>,
     /// Maximum bytes per second that this node copies for tablet moves, such as 64MiB. 0 sets no
     /// limit. With auto, moves slow down while the node serves requests [default: auto]
     #[arg(long, env = "TREERING_MOVE_BANDWIDTH", value_name = "SIZE")]
-    pub move_bandwidth: Option<String>,
+    pub(crate) move_bandwidth: Option<String>,
     /// Number of CPU cores that count as 100% utilization of this node, such as 0.5. It does not
     /// throttle the process [default: the cgroup quota, or else the number of cores]
     #[arg(long, env = "TREERING_CPU_LIMIT", value_name = "CORES")]
-    pub cpu_limit: Option<f64>,
+    pub(crate) cpu_limit: Option<f64>,
     /// Source of machines for `treering autoscale`: local or local:DIRECTORY (processes on this
     /// machine), kubernetes:NAMESPACE/STATEFULSET, exec:PROGRAM, or none. Use the same value on
     /// every node [default: local]
     #[arg(long, env = "TREERING_PROVISIONER", value_name = "NAME")]
-    pub provisioner: Option<String>,
-    /// Address to listen on for the DynamoDB API, such as 127.0.0.1:8000. It uses the TLS settings
-    /// of the client port, and the access keys in --tokens [default: none]
-    #[arg(long, env = "TREERING_DYNAMODB_LISTEN", value_name = "IP:PORT")]
-    pub dynamodb_listen: Option<SocketAddr>,
-    /// TOML file with the S3 endpoint and credentials for `treering archive`. Changes take effect
-    /// without a restart [default: the AWS environment variables]
-    #[arg(long, env = "TREERING_S3_CONFIG", value_name = "FILE")]
-    pub s3_config: Option<PathBuf>,
-    /// File with 64 hexadecimal digits that encrypt the archive. Use the same key on every node,
-    /// and keep a copy elsewhere: a restore requires it [default: no encryption]
-    #[arg(long, env = "TREERING_ARCHIVE_KEY", value_name = "FILE")]
-    pub archive_key: Option<PathBuf>,
+    pub(crate) provisioner: Option<String>,
 }
 
 /// The validated scaling settings, with defaults filled in.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
-pub struct Scaling {
+pub struct ScalingSettings {
     /// The peer addresses of the nodes that form a new cluster together.
     pub founders: Vec<String>,
     /// Whether this node balances tablets by load while it is the metadata leader.
@@ -107,19 +85,6 @@ pub struct Scaling {
     pub cpu_limit: Option<f64>,
     /// The source of machines for the autoscaler.
     pub provisioner: String,
-    /// The address to listen on for the DynamoDB API.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dynamodb_listen: Option<SocketAddr>,
-    /// The file with the S3 endpoint and credentials, or `None` to use the environment.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub s3_config: Option<PathBuf>,
-    /// The file with the key that encrypts the archive.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub archive_key: Option<PathBuf>,
-    /// The `treering` binary that the local provisioner starts. Only the command line sets it,
-    /// because a program that embeds a node would not understand the arguments.
-    #[serde(skip)]
-    pub(crate) program: Option<PathBuf>,
 }
 
 /// The limit on the bytes per second that a node copies for tablet moves.
@@ -170,9 +135,9 @@ fn parse_tablet_size(text: &str) -> Result<u64> {
     })
 }
 
-impl Scaling {
+impl ScalingSettings {
     /// Checks the settings that depend on those of the node.
-    pub(crate) fn check(&self, settings: &super::Settings) -> Result<()> {
+    pub(super) fn check(&self, settings: &super::Settings) -> Result<()> {
         let client = format!("{}:{}", settings.advertise, settings.listen.port());
         if self.founders.contains(&client) && settings.listen.port() != settings.peer_listen.port()
         {
@@ -181,45 +146,20 @@ impl Scaling {
                 format!("{client} is this node's client port; list peer ports, such as {port}");
             return Err(Error::setting("founders", detail));
         }
-        self.check_dynamodb(settings)
-    }
-
-    pub(crate) fn check_dynamodb(&self, settings: &super::Settings) -> Result<()> {
-        let Some(address) = self.dynamodb_listen else { return Ok(()) };
-        let is_secured = super::is_secured(settings.tls.as_ref(), settings.tokens.is_some());
-        let detail = if !cfg!(feature = "dynamodb") {
-            "this program was built without the cargo feature `dynamodb`".to_owned()
-        } else if address.port() == 0 || [settings.listen, settings.peer_listen].contains(&address)
-        {
-            format!("cannot use {address}; choose a port of its own, such as 8000")
-        } else if !address.ip().is_loopback() && !settings.insecure && !is_secured {
-            format!("listening on {address} {}", super::EXPOSED)
-        } else {
-            return Ok(());
-        };
-        Err(Error::setting("dynamodb-listen", detail))
+        Ok(())
     }
 }
 
-impl Default for Scaling {
-    fn default() -> Scaling {
-        PartialScaling::default().complete().expect("the defaults are valid")
+impl Default for ScalingSettings {
+    fn default() -> ScalingSettings {
+        PartialScalingSettings::default().complete().expect("the defaults are valid")
     }
 }
 
-impl PartialScaling {
-    /// Reads all settings from a TOML file.
-    pub fn read_all(path: &Path) -> Result<(PartialSettings, PartialScaling)> {
-        treering_dataplane::base::toml_file::parse_split(
-            path,
-            &treering_dataplane::net::dial::read(path)?,
-            &KEYS,
-        )
-    }
-
+impl PartialScalingSettings {
     /// Merges two sets of settings. Values in `self` take precedence over those in `other`.
-    pub fn or(self, other: PartialScaling) -> PartialScaling {
-        PartialScaling {
+    pub(crate) fn or(self, other: PartialScalingSettings) -> PartialScalingSettings {
+        PartialScalingSettings {
             founders: self.founders.or(other.founders),
             balance: self.balance.or(other.balance),
             auto_split: self.auto_split.or(other.auto_split),
@@ -228,14 +168,11 @@ impl PartialScaling {
             move_bandwidth: self.move_bandwidth.or(other.move_bandwidth),
             cpu_limit: self.cpu_limit.or(other.cpu_limit),
             provisioner: self.provisioner.or(other.provisioner),
-            dynamodb_listen: self.dynamodb_listen.or(other.dynamodb_listen),
-            s3_config: self.s3_config.or(other.s3_config),
-            archive_key: self.archive_key.or(other.archive_key),
         }
     }
 
     /// Validates the settings and fills in defaults.
-    pub fn complete(self) -> Result<Scaling> {
+    pub(crate) fn complete(self) -> Result<ScalingSettings> {
         let move_bandwidth = match self.move_bandwidth.as_deref() {
             None | Some("auto") => MoveBandwidth::Auto,
             Some(text) => MoveBandwidth::Fixed(
@@ -270,7 +207,7 @@ impl PartialScaling {
             let detail = format!("{:?} is listed twice; list each node once", founders[index]);
             return Err(Error::setting("founders", detail));
         }
-        Ok(Scaling {
+        Ok(ScalingSettings {
             founders,
             balance: self.balance.unwrap_or(true),
             auto_split: self.auto_split.unwrap_or(true),
@@ -279,47 +216,6 @@ impl PartialScaling {
             move_bandwidth,
             cpu_limit: self.cpu_limit,
             provisioner,
-            dynamodb_listen: self.dynamodb_listen,
-            s3_config: self.s3_config,
-            archive_key: self.archive_key,
-            program: None,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn error_of(text: &str) -> String {
-        let parsed = treering_dataplane::base::toml_file::parse_split(
-            Path::new("f"),
-            text.as_bytes(),
-            &KEYS,
-        );
-        let checked = parsed.and_then(|(settings, scaling): (PartialSettings, PartialScaling)| {
-            scaling.complete()?.check(&settings.complete()?)
-        });
-        checked.unwrap_err().to_string()
-    }
-
-    #[test]
-    fn invalid_settings_are_rejected_with_the_cause() {
-        for (text, cause) in [
-            ("balance = true\ncpu_limit = 1", "line 2: unknown field `cpu_limit`"),
-            ("cpu_limit = 1", "`cpu-limit`"),
-            ("tablet-size = '5'", "at least 1MiB"),
-            ("cpu-limit = nan", "out of range"),
-            ("move-bandwidth = '64'", "at least 64KiB"),
-            ("rebuild-after = '15'", "30s, 15m, 2h or 1d, or use never"),
-            ("rebuild-after = '0s'", "at least 5s"),
-            ("founders = ['a:1', 'b:1', 'a:1']", "listed twice"),
-            ("founders = ['127.0.0.1:4200']", "client port"),
-            ("dynamodb-listen = '127.0.0.1:4201'", "dynamodb-listen: "),
-            ("dynamodb-listen = '0.0.0.0:8000'", "dynamodb-listen: "),
-            ("dynamodb-listen = '0.0.0.0:8000'\ntokens = 'file'", "dynamodb-listen: "),
-        ] {
-            assert!(error_of(text).contains(cause), "{}", error_of(text));
-        }
     }
 }

@@ -6,7 +6,7 @@
 use super::load_sampler::LoadSampler;
 use super::splitter::Splitter;
 use super::{reports, space_reclaimer, tablet_sizes};
-use crate::settings::{Scaling, Settings};
+use crate::settings::{ScalingSettings, Settings};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -26,7 +26,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOGGED_NODE_COUNT_MAX: usize = 8;
 
 /// Spawns the background tasks. They hold no strong reference to `driver` between samples.
-pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scaling: &Scaling) {
+pub(crate) fn spawn(
+    meta: &Meta,
+    driver: &Arc<Driver>,
+    settings: &Settings,
+    scaling: &ScalingSettings,
+) {
     let clock = driver.admission().clock;
     task::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
     task::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));

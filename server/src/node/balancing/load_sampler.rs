@@ -3,7 +3,7 @@
 
 use crate::node::resources::cpu;
 use crate::node::resources::disk_usage::disk_used_bytes;
-use crate::settings::{MoveBandwidth, Scaling, Settings};
+use crate::settings::{MoveBandwidth, ScalingSettings, Settings};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Weak;
@@ -44,7 +44,11 @@ pub(super) struct LoadSampler {
 }
 
 impl LoadSampler {
-    pub(super) fn new(driver: &Driver, settings: &Settings, scaling: &Scaling) -> LoadSampler {
+    pub(super) fn new(
+        driver: &Driver,
+        settings: &Settings,
+        scaling: &ScalingSettings,
+    ) -> LoadSampler {
         let mut sampler = LoadSampler {
             clock: driver.admission().clock,
             cpu_limit: scaling.cpu_limit,

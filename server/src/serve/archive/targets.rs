@@ -1,6 +1,6 @@
 //! Opens a target with this node's credentials and key.
 
-use crate::settings::{Scaling, Settings};
+use crate::settings::{ArchiveSettings, Settings};
 use parking_lot::Mutex;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -21,9 +21,9 @@ impl Targets {
     /// Checks the files that the settings name, without any network I/O.
     pub(in crate::serve) fn new(
         settings: &Settings,
-        scaling: &Scaling,
+        archive: &ArchiveSettings,
     ) -> std::result::Result<Targets, Error> {
-        let (s3_config, key) = (scaling.s3_config.clone(), scaling.archive_key.clone());
+        let (s3_config, key) = (archive.s3_config.clone(), archive.key.clone());
         if let Some(path) = &s3_config {
             let opened = "s3://bucket/prefix".parse().and_then(|it: Location| it.open(Some(path)));
             opened.map_err(|error| Error::setting("s3-config", error.message))?;
