@@ -26,7 +26,7 @@ pub trait Provisioner: Send + Sync {
 }
 
 /// Completes a provisioner once the node has joined its cluster.
-pub type Prepared = Box<dyn FnOnce(&Meta) -> Box<dyn Provisioner> + Send>;
+pub type Prepared = Box<dyn FnOnce(&Meta) -> Box<dyn Provisioner> + Send + Sync>;
 
 /// Checks the `provisioner` setting, without calling the provisioner or changing any file. Only
 /// the local provisioner uses `template`.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::base::wire::v1::StatusRequest;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::net::status::fetch_status;
@@ -64,7 +65,7 @@ enum Interruption {
 
 impl Autoscaler {
     /// Runs until the future is dropped, which also cancels a provisioner call.
-    pub async fn run(self) -> Infallible {
+    pub async fn run(&self) -> Infallible {
         loop {
             if let Some(term) = self.meta.leading_term() {
                 self.lead(term).await;
@@ -112,12 +113,14 @@ impl Autoscaler {
                 Ok(None) => controller.succeeded(&action),
                 Err(Interruption::Failed(message)) => {
                     tracing::warn!("autoscaler: {}; retrying", escape_message(&message));
+                    report_error(&message);
                     controller.failed(self.now(), message);
                 }
                 Err(Interruption::Rejected(message)) => {
                     if rejection.as_ref() != Some(&message) {
                         tracing::warn!("autoscaler: {}", escape_message(&message));
                     }
+                    report_error(&message);
                     rejection = Some(message);
                     sleep(INTERVAL).await;
                 }

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout, timeout_at};
 use tonic::Code;
 use tonic::transport::Channel;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::base::wire::peer::telemetry_client::TelemetryClient;
 use treering_dataplane::base::wire::peer::{NodeReport, ReportRequest, TrafficSample};
 use treering_dataplane::base::wire::v1::StatusRequest;
@@ -229,7 +230,7 @@ impl Collector {
         slots.min().unwrap_or(current)
     }
 
-    /// Renders the latest reports. Returns `None` if the node is shutting down.
+    /// Renders the latest reports. Returns `None` if that panics, or the node is shutting down.
     async fn snapshot(&self) -> Option<Snapshot> {
         let (mut details, mut failed) = (BTreeMap::new(), BTreeSet::new());
         for (id, peer) in &self.peers {
@@ -264,7 +265,7 @@ impl Collector {
                 Observation { time_ms, interval, status, details, autoscaler, traffic, last_slot };
             Snapshot { time_ms, json: view::render(&observation).to_string().into() }
         });
-        rendering.await.ok()
+        rendering.await.inspect_err(|error| report_error(error)).ok()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::admission::{Admission, MeteredConnection, ResponseMemory};
 use crate::base::error::{Error, Result};
+use crate::base::supervisor::Supervisor;
 use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
 use crate::net::accept::{self, Connection, SocketSender};
 use crate::net::tls::PortCertificates;
@@ -35,7 +36,7 @@ pub struct Threads {
 }
 
 impl Threads {
-    pub fn start(count: usize) -> Result<Threads> {
+    pub fn start(count: usize, supervisor: &Supervisor) -> Result<Threads> {
         let (runtimes, setup_senders, client_senders) = (Vec::new(), Vec::new(), Vec::new());
         let mut threads = Threads {
             runtimes,
@@ -101,9 +102,8 @@ impl Threads {
                 });
                 let _ = exit_sender.send(());
             };
-            std::thread::Builder::new()
-                .name(format!("treering-{number}"))
-                .spawn(serve)
+            supervisor
+                .spawn_named_thread("serving", format!("treering-{number}"), Box::new(serve))
                 .map_err(spawn_error)?;
             threads.setup_senders.push(setup_sender);
             threads.exit_receivers.push(exit_receiver);

@@ -83,6 +83,15 @@ groups:
             {{ $labels.instance }} has restarted {{ $value }} times in 30 minutes. Read its log. If
             it ran out of memory, lower `memory` to two thirds of the process's limit.
 
+      - alert: TreeringTaskFailing
+        expr: increase(treering_task_errors_total[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The task {{ $labels.task }} of {{ $labels.instance }} keeps failing. Read its last error
+            in the node's metrics, and the node's log.
+
       - alert: TreeringNoMetadataLeader
         expr: treering_cluster_has_leader == 0
         for: 1m

@@ -159,6 +159,23 @@ tests:
           - labels: '{alertname="TreeringNodeRestarting", instance="bad", job="treering"}'
             value: 1
 
+  - name: TreeringTaskFailing
+    interval: 1m
+    input_series:
+      - series: treering_task_errors_total{job="treering", instance="bad", task="credentials"}
+        values: 0+6x16
+      - series: treering_task_errors_total{job="treering", instance="good", task="credentials"}
+        values: 0+6x8 48+0x7
+      - series: up{job="treering", instance="good"}
+        values: 1+0x16
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - labels: '{alertname="TreeringTaskFailing", instance="bad", job="treering"}'
+            value: 1
+
   - name: TreeringNoMetadataLeader
     interval: 1m
     input_series:

@@ -9,6 +9,7 @@ pub mod poll;
 pub mod semaphore;
 pub mod spare_blocks;
 pub mod stall;
+pub mod supervisor;
 pub mod task;
 pub mod thread_safe;
 pub mod toml_file;

@@ -74,3 +74,9 @@ pub fn planted(bug: Bug) -> bool {
         false
     }
 }
+
+/// Returns true if `TREERING_PANIC_ON_ERROR` names `task`, which must then panic when it reports a
+/// recoverable error. This lets tests fail a task of a real node. Only debug builds read it.
+pub(crate) fn panics_on_error(task: &str) -> bool {
+    cfg!(debug_assertions) && std::env::var("TREERING_PANIC_ON_ERROR").is_ok_and(|it| it == task)
+}

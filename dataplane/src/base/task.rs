@@ -22,3 +22,13 @@ pub async fn run_on<T: Send + 'static>(
     tasks.spawn_on::<BoxFuture<'static, T>>(Box::pin(work), runtime);
     tasks.join_next().await.expect("the set has a task")
 }
+
+/// Runs `work` on a thread that may block. Its panic continues in the caller. Never resolves if the
+/// runtime shuts down first.
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_cancelled)) => std::future::pending().await,
+    }
+}

@@ -2,6 +2,7 @@
 //! bulk loads. Each kind has its own pool, so that scans do not wait for throttled writes.
 
 use super::results::ResultSink;
+use crate::base::supervisor::Supervisor;
 use parking_lot::Mutex;
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Handle;
@@ -18,13 +19,17 @@ pub(super) type BlockingJob = (ResultSink, Ticket, Box<dyn FnOnce() -> StoreResu
 
 /// Starts a pool, whose threads end when the returned queue is dropped. Admission control, and the
 /// budgets and the backlog limit of the replication engines, bound the queue.
-pub(super) fn start(name: &str, runtime: &Handle) -> std::io::Result<mpsc::Sender<BlockingJob>> {
+pub(super) fn start(
+    supervisor: &Supervisor,
+    name: &'static str,
+    runtime: &Handle,
+) -> std::io::Result<mpsc::Sender<BlockingJob>> {
     let (queue, jobs) = mpsc::channel::<BlockingJob>();
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = Arc::new(Mutex::new(jobs));
     for _ in 0..core_count.clamp(THREAD_COUNT_MIN, THREAD_COUNT_MAX) {
         let (jobs, runtime) = (Arc::clone(&jobs), runtime.clone());
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        supervisor.spawn_thread(name, move || {
             // The closure releases the lock before the job runs.
             let next_job = || jobs.lock().recv();
             while let Ok((results, ticket, run)) = next_job() {

@@ -7,6 +7,7 @@
 
 use super::job::Job;
 use super::runner::Driver;
+use crate::base::supervisor::report_error;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_lsm::CorruptRange;
@@ -67,5 +68,6 @@ fn remove_deleted(driver: &Driver, ranges: &[(ColumnFamily, CorruptRange)]) {
     }
     if let Some(error) = last_error {
         tracing::warn!(%error, "cannot remove a corrupt block yet; retrying");
+        report_error(format!("cannot remove a corrupt block: {error}"));
     }
 }

@@ -9,6 +9,7 @@ use super::shard::{ShardRunner, ShardState};
 use super::{blocking_pool, corruption, sync, sync_queue};
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
+use crate::base::supervisor::Supervisor;
 use crate::net::links::{Links, Transport};
 use std::sync::{Arc, Weak, mpsc};
 use tokio::runtime::Handle;
@@ -22,10 +23,6 @@ const PROPOSAL_COUNT_MAX: usize = 4096;
 
 /// A running driver, and the commands that its state machine proposes for the metadata log.
 type Started = std::io::Result<(Arc<Driver>, tokio::sync::mpsc::Receiver<Command>)>;
-
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(body).map(drop)
-}
 
 impl Driver {
     /// Starts the driver and its background threads, without dividing the node into shards. Must be
@@ -48,21 +45,22 @@ impl Driver {
         runtimes: &[Handle],
     ) -> Started {
         let admission = Admission::new(MemoryPlan::default(), clock);
-        Driver::start_with(node, store, transport, admission, runtimes)
+        Driver::start_with(node, store, transport, admission, runtimes, &Supervisor::default())
     }
 
-    /// Like [`Driver::start_sharded`], within the limits of `admission`.
+    /// Like [`Driver::start_sharded`], within the limits of `admission`, and under `supervisor`.
     pub fn start_with(
         mut node: Node,
         store: Arc<LsmStore>,
         transport: Arc<dyn Transport>,
         admission: Arc<Admission>,
         runtimes: &[Handle],
+        supervisor: &Supervisor,
     ) -> Started {
         node.limit_request_memory(admission.plan.replication_bytes);
         let (sync_queue, sync_receiver) = sync_queue::open();
-        let scan_queue = blocking_pool::start("treering-scan", &Handle::current())?;
-        let bulk_load_queue = blocking_pool::start("treering-bulk", &Handle::current())?;
+        let scan_queue = blocking_pool::start(supervisor, "scan", &Handle::current())?;
+        let bulk_load_queue = blocking_pool::start(supervisor, "bulk", &Handle::current())?;
         let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
         node.enable_resharding();
         let shards = node.into_shards(runtimes.len());
@@ -111,11 +109,11 @@ impl Driver {
             }
         });
         for (index, wakeups) in wakeups.into_iter().enumerate() {
-            driver.start_shard(index, wakeups)?;
+            driver.start_shard(index, wakeups, supervisor)?;
         }
         let (sync_driver, repair_driver) = (Arc::downgrade(&driver), Arc::downgrade(&driver));
-        spawn("treering-sync", move || sync::run(&sync_driver, &sync_receiver))?;
-        spawn("treering-repair", move || corruption::run(&repair_driver))?;
+        supervisor.spawn_thread("sync", move || sync::run(&sync_driver, &sync_receiver))?;
+        supervisor.spawn_thread("repair", move || corruption::run(&repair_driver))?;
         Ok((driver, proposal_receiver))
     }
 
@@ -124,9 +122,10 @@ impl Driver {
         self: &Arc<Driver>,
         index: usize,
         wakeups: mpsc::Receiver<()>,
+        supervisor: &Supervisor,
     ) -> std::io::Result<()> {
         let worker_driver = Arc::downgrade(self);
-        spawn("treering-worker", move || {
+        supervisor.spawn_thread("worker", move || {
             while let Ok(()) = wakeups.recv() {
                 let Some(driver) = worker_driver.upgrade() else { return };
                 let lock = &driver.shards[index].lock;
@@ -135,7 +134,7 @@ impl Driver {
         })?;
         let (timer_driver, clock) = (Arc::downgrade(self), self.clock);
         let alarm = Arc::clone(&self.shards[index].alarm);
-        self.shards[index].runtime.spawn(async move {
+        supervisor.spawn_on("timers", &self.shards[index].runtime, async move {
             while let Some(driver) = timer_driver.upgrade() {
                 driver.submit(index, [Job::Input(Input::Time)]);
                 drop(driver);

@@ -6,6 +6,7 @@
 //! achieve.
 
 use crate::base::error::{Error, Result};
+use crate::base::supervisor::report_error;
 use crate::base::task;
 use crate::net::tls::Certificates;
 use std::io;
@@ -55,6 +56,7 @@ pub async fn accept(listener: TcpListener, threads: Vec<SocketSender>) {
                 Err(error) => {
                     // The error may be temporary, such as running out of file descriptors.
                     tracing::warn!(%error, "cannot accept a connection");
+                    report_error(format!("cannot accept a connection: {error}"));
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }

@@ -16,6 +16,7 @@
 //! stays small, and the links that the failure detector finds broken are reopened instead.
 
 use crate::admission::MemoryPlan;
+use crate::base::supervisor::Supervisor;
 use crate::base::wire::peer::Stamp;
 use crate::net::dial::{Dialer, Route};
 use crate::net::link_queue::{
@@ -86,6 +87,7 @@ pub struct Links {
     /// The memory budget shared by the queues of all links.
     memory_bytes: usize,
     stamp: Option<StampSource>,
+    supervisor: Supervisor,
     links: RwLock<BTreeMap<NodeId, Link>>,
 }
 
@@ -104,6 +106,7 @@ impl Links {
             connection_count: AtomicUsize::new(0),
             memory_bytes,
             stamp: None,
+            supervisor: Supervisor::default(),
             links: RwLock::default(),
         }
     }
@@ -116,6 +119,12 @@ impl Links {
     /// Spreads the connections over `runtimes`, which must not be empty.
     pub fn with_runtimes(self, runtimes: &[Handle]) -> Links {
         Links { runtimes: runtimes.to_vec(), ..self }
+    }
+
+    /// Reports a panic of a connection's task to `supervisor`.
+    #[doc(hidden)]
+    pub fn with_supervisor(self, supervisor: &Supervisor) -> Links {
+        Links { supervisor: supervisor.clone(), ..self }
     }
 
     /// Limits the queues according to `plan`.
@@ -198,11 +207,13 @@ impl Links {
         };
         // A bulk connection is mostly idle, so it does not take a turn.
         let turn = self.connection_count.fetch_add(usize::from(!is_bulk), Ordering::Relaxed);
-        self.runtimes[turn % self.runtimes.len()].spawn(async move {
+        let runtime = &self.runtimes[turn % self.runtimes.len()];
+        let task = runtime.spawn(async move {
             while let Some(returned) = connection.run(queue).await {
                 queue = returned;
             }
         });
+        self.supervisor.watch("links", runtime, task);
         sender
     }
 }

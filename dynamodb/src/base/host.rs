@@ -48,6 +48,9 @@ pub trait Host: Send + Sync + 'static {
     fn archive(&self) -> Option<&dyn Archive> {
         None
     }
+
+    /// Records an error of the maintenance, which retries the work.
+    fn report_error(&self, _error: &str) {}
 }
 
 /// A permission level in a keyspace. Each includes those before it.

@@ -21,6 +21,7 @@ mod rewrite;
 mod shards;
 mod sweep;
 
+use crate::base::host::Host;
 use crate::store::{Store, Stores};
 use listing::Listing;
 use pacing::Pacing;
@@ -29,7 +30,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 /// Maintains all keyspaces with tables, until the future is dropped.
 pub(crate) async fn run(stores: &Stores) -> Infallible {
@@ -43,18 +44,25 @@ pub(crate) async fn run(stores: &Stores) -> Infallible {
                 .get(&id)
                 .is_some_and(|it| Arc::ptr_eq(&it.0, &store) && !it.1.is_finished());
             let task = is_running.then(|| previous.remove(&id)).flatten();
-            let start = || (Arc::clone(&store), tasks.spawn(maintain(store)));
+            let start =
+                || (Arc::clone(&store), tasks.spawn(maintain(store, Arc::clone(&stores.host))));
             running.insert(id, task.unwrap_or_else(start));
         }
         previous.into_values().for_each(|(_, task)| task.abort());
-        while tasks.try_join_next().is_some() {}
+        while let Some(ended) = tasks.try_join_next() {
+            // The next round restarts the task. One table must not stop every node in turn.
+            if let Some(error) = ended.err().filter(JoinError::is_panic) {
+                tracing::error!(%error, "the maintenance of a keyspace has failed, and restarts");
+                stores.host.report_error(&error.to_string());
+            }
+        }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-async fn maintain(store: Arc<Store>) {
+async fn maintain(store: Arc<Store>, host: Arc<dyn Host>) {
     let (store, listing) = (&*store, &Listing::default());
-    let every = |job, interval_ms| Pacing::new(&store.name, job, interval_ms);
+    let every = |job, interval_ms| Pacing::new(&*host, &store.name, job, interval_ms);
     let restores = &Restores::default();
     let restore = || every("restore tables", 500).repeat(|| restores.run(store, listing.work()));
     tokio::join!(

@@ -1,6 +1,7 @@
 //! Repeats a background job, and keeps its search for work cheap.
 
 use crate::base::error::Result;
+use crate::base::host::Host;
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -36,18 +37,24 @@ pub(super) async fn for_each<T, F: Future<Output = Result<()>>>(
 }
 
 pub(super) struct Pacing<'a> {
+    host: &'a dyn Host,
     keyspace: &'a str,
     job: &'static str,
     interval: Duration,
 }
 
 impl<'a> Pacing<'a> {
-    pub(super) fn new(keyspace: &'a str, job: &'static str, interval_ms: u64) -> Pacing<'a> {
-        Pacing { keyspace, job, interval: Duration::from_millis(interval_ms) }
+    pub(super) fn new(
+        host: &'a dyn Host,
+        keyspace: &'a str,
+        job: &'static str,
+        interval_ms: u64,
+    ) -> Pacing<'a> {
+        Pacing { host, keyspace, job, interval: Duration::from_millis(interval_ms) }
     }
 
     pub(super) async fn repeat<F: Future<Output = Result<Round>>>(self, round: impl Fn() -> F) {
-        let (Pacing { keyspace, job, interval }, mut failing_since) = (self, None);
+        let (Pacing { host, keyspace, job, interval }, mut failing_since) = (self, None);
         let mut idle_pause = interval;
         loop {
             let start = Instant::now();
@@ -59,6 +66,7 @@ impl<'a> Pacing<'a> {
                     if has_backlog { Duration::from_millis(1) } else { idle_pause }
                 }
                 Err(error) => {
+                    host.report_error(&format!("cannot {job} in {keyspace:?}: {}", error.message));
                     if failing_since.get_or_insert(start).elapsed() >= WARNING_INTERVAL {
                         failing_since = None;
                         tracing::warn!(keyspace, error = error.message, "cannot {job}; retrying");

@@ -6,6 +6,8 @@
 use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::supervisor::report_error;
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
 use treering_meta::{Meta, MetaError, Outage};
 use treering_replication::healing::{Outages, Plan};
@@ -35,8 +37,7 @@ pub(crate) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock, delay: O
         if !down.is_empty() || !state.cluster.excluded().is_empty() {
             let observed = outages.clone();
             let planning = move || Plan::new(&state.cluster, &observed, &loads);
-            let Ok(derived) = tokio::task::spawn_blocking(planning).await else { return };
-            plan = derived;
+            plan = run_blocking(planning).await;
         }
         pause = ((clock.elapsed() - now) * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX);
         let describe = |node| {
@@ -51,7 +52,7 @@ pub(crate) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock, delay: O
         meta.observations().dead = plan.dead;
         refusal = match plan.command.filter(|_| meta.leading_term().is_some()) {
             Some(command) => match meta.heal(command).await {
-                Err(MetaError::Refused(reason)) => Some(reason),
+                Err(MetaError::Refused(reason)) => Some(reason).inspect(|it| report_error(it)),
                 // Without a leader, the next one decides again.
                 Ok(()) | Err(MetaError::NoLeader) => None,
             },

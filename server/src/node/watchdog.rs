@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::stall::{CallTracker, StallDetector};
-use treering_dataplane::base::task;
+use treering_dataplane::base::supervisor::Supervisor;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 use treering_replication::membership::HEARTBEAT_US;
@@ -48,18 +48,22 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// Starts a thread, and tasks on the current runtime.
-    pub(crate) fn start(meta: Meta, driver: &Arc<Driver>) -> std::io::Result<Watchdog> {
+    pub(crate) fn start(
+        supervisor: &Supervisor,
+        meta: Meta,
+        driver: &Arc<Driver>,
+    ) -> std::io::Result<Watchdog> {
         let watchdog = Watchdog {
             meta,
             driver: Arc::downgrade(driver),
             has_stalled: Arc::default(),
             call_age_max: Arc::default(),
         };
-        let (thread, for_disk) = (std::thread::Builder::new(), watchdog.clone());
-        thread.name("treering-watchdog".to_owned()).spawn(move || for_disk.watch_disk())?;
-        task::spawn(watchdog.clone().watch_links());
-        task::spawn(watchdog.clone().abdicate_while_unfit());
-        task::spawn(watchdog.clone().repeat_pre_votes());
+        let for_disk = watchdog.clone();
+        supervisor.spawn_thread("watchdog", move || for_disk.watch_disk())?;
+        supervisor.spawn("link-watchdog", watchdog.clone().watch_links());
+        supervisor.spawn("abdication", watchdog.clone().abdicate_while_unfit());
+        supervisor.spawn("pre-votes", watchdog.clone().repeat_pre_votes());
         Ok(watchdog)
     }
 

@@ -29,6 +29,7 @@ use tokio::task::{LocalSet, spawn_local};
 use treering_archive::cluster::Host;
 use treering_archive::{Worker, coordinate};
 use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::supervisor::{Supervisor, report_error};
 use treering_meta::Meta;
 
 const TERM_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,7 +49,11 @@ pub(super) struct Archiver {
 
 impl Archiver {
     /// Spawns the thread. It neither uploads nor coordinates until [`Archiver::start`].
-    pub(super) fn spawn(admin: &AdminService, targets: Targets) -> std::io::Result<Archiver> {
+    pub(super) fn spawn(
+        supervisor: &Supervisor,
+        admin: &AdminService,
+        targets: Targets,
+    ) -> std::io::Result<Archiver> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let calls = Arc::new(Calls::new(admin.clone(), handle.clone()));
@@ -58,11 +63,11 @@ impl Archiver {
         let ((stop, stopped), (exit, exited)) = (oneshot::channel(), oneshot::channel());
         let (meta, own_host, own_calls) =
             (admin.meta.clone(), Arc::clone(&host), Arc::clone(&calls));
-        std::thread::Builder::new().name("treering-archive".to_owned()).spawn(move || {
+        supervisor.spawn_thread("archive", move || {
             LocalSet::new().block_on(&runtime, async {
                 tokio::select! {
                     _ = stopped => {}
-                    () = supervise(meta, own_host, own_calls) => {}
+                    () = run_coordinators(meta, own_host, own_calls) => {}
                 }
             });
             runtime.shutdown_background();
@@ -86,7 +91,7 @@ impl Archiver {
 }
 
 /// Runs a coordinator in each term that this node leads, and replaces one that panics.
-async fn supervise(meta: Meta, host: Arc<dyn Host>, calls: Arc<Calls>) {
+async fn run_coordinators(meta: Meta, host: Arc<dyn Host>, calls: Arc<Calls>) {
     // A cluster without an archive polls nothing. An error means that the metadata log has ended.
     while meta.watch_archive().wait_for(|record| record.revision > 0).await.is_ok() {
         let Some(term) = meta.leading_term().filter(|_| calls.ready_worker().is_some()) else {
@@ -102,7 +107,10 @@ async fn supervise(meta: Meta, host: Arc<dyn Host>, calls: Arc<Calls>) {
         });
         if let Err(error) = coordinator.await {
             tracing::error!(%error, "the archive's coordinator has failed, and restarts");
+            report_error(error);
             tokio::time::sleep(RESTART_DELAY).await;
         }
     }
+    // The task `metadata-raft` reports the failure, and the shutdown then stops this thread.
+    std::future::pending().await
 }

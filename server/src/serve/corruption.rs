@@ -12,9 +12,10 @@ use crate::node::monitoring::health::{
 use crate::service::AdminService;
 use std::path::Path;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::supervisor::report_error;
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_lsm::Db;
 use treering_replication::cluster::RAFT;
@@ -36,9 +37,7 @@ pub(super) async fn wait_until_beyond_repair(admin: &AdminService, data: &Path) 
     loop {
         sleep(INTERVAL).await;
         let db = admin.driver.store().db().clone();
-        // An error means that the runtime is shutting down.
-        let corrupt =
-            spawn_blocking(move || corrupt_keyspaces(&db, false)).await.unwrap_or_default();
+        let corrupt = run_blocking(move || corrupt_keyspaces(&db, false)).await;
         admin.meta.observations().corrupt_range_count = corrupt.iter().map(|it| it.1).sum();
         let is_in_tablets = corrupt.iter().all(|(name, _)| holds_tablets(name));
         let mut obstacle = None;
@@ -51,13 +50,12 @@ pub(super) async fn wait_until_beyond_repair(admin: &AdminService, data: &Path) 
             count = if obstacle.is_none() { count + 1 } else { count.saturating_sub(1) };
             if obstacle.is_none() && count >= count_min {
                 let (data, cause) = (data.to_owned(), description.clone());
-                let Ok(recorded) = spawn_blocking(move || record_rejoin(&data, &cause)).await
-                else {
-                    continue;
-                };
-                match recorded {
+                match run_blocking(move || record_rejoin(&data, &cause)).await {
                     Ok(()) => return description,
-                    Err(error) => obstacle = Some(format!("it cannot prepare to rejoin: {error}")),
+                    Err(error) => {
+                        obstacle = Some(format!("it cannot prepare to rejoin: {error}"));
+                        report_error(error);
+                    }
                 }
             }
             if let Some(obstacle) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {

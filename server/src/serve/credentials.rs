@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::Signal;
 use treering_dataplane::base::error::Result;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::net::tls::PortCertificates;
 use treering_dataplane::net::tls::{Callers, Certificates};
 use treering_dataplane::net::tokens::Tokens;
@@ -28,9 +29,9 @@ pub(super) fn load_certificates(settings: &Settings) -> Result<PortCertificates>
 /// Reloads the certificates and tokens periodically and on SIGHUP. Never returns.
 pub(super) async fn reload(
     mut hangup: Signal,
-    certificates: &PortCertificates,
+    certificates: PortCertificates,
     tokens: Option<Arc<Tokens>>,
-    meta: &Meta,
+    meta: Meta,
 ) {
     loop {
         let expiries = certificates.iter().flatten().filter_map(|it| it.expiry_s());
@@ -38,6 +39,7 @@ pub(super) async fn reload(
         let _ = tokio::time::timeout(RELOAD_INTERVAL, hangup.recv()).await;
         if let Some(Err(error)) = tokens.as_ref().map(|tokens| tokens.reload()) {
             tracing::error!(%error, "cannot reload the token file; keeping the previous tokens");
+            report_error(error);
         }
         for certificates in certificates.iter().flatten() {
             match certificates.reload() {
@@ -45,7 +47,8 @@ pub(super) async fn reload(
                 Ok(false) => {}
                 Err(error) => {
                     tracing::error!(%error,
-                        "cannot reload the TLS certificates; keeping the previous ones")
+                        "cannot reload the TLS certificates; keeping the previous ones");
+                    report_error(error);
                 }
             }
         }
@@ -53,10 +56,10 @@ pub(super) async fn reload(
 }
 
 /// Logs the failed handshakes of both ports. Never returns.
-pub(super) async fn log_failures(certificates: &PortCertificates) {
+pub(super) async fn log_failures(certificates: PortCertificates) {
     loop {
         let mut pause = FAILURE_INTERVAL;
-        for (port, certificates) in ["client", "peer"].into_iter().zip(certificates) {
+        for (port, certificates) in ["client", "peer"].into_iter().zip(&certificates) {
             if let Some((count, latest)) = certificates.as_ref().and_then(|it| it.take_failures()) {
                 let latest = escape_message(&latest);
                 tracing::warn!(

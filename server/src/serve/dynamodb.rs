@@ -8,24 +8,21 @@
 mod archive;
 mod host;
 
+use super::node::Node;
+use super::services::Services;
 use super::startup::reject_clients;
-use crate::node::monitoring::metrics::Metrics;
-use crate::service::AdminService;
-use crate::settings::{DynamoDbSettings, Settings};
+use crate::settings::DynamoDbSettings;
 use archive::NodeArchive;
 use host::NodeHost;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use treering_archive::cluster::Host as ArchiveHost;
 use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::supervisor::Supervisor;
 use treering_dataplane::dynamodb::{Endpoint, spawn_server};
-use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dataplane::net::accept::{self, SocketSender};
-use treering_dataplane::net::tls::Certificates;
 use treering_dynamodb::Gateway;
 
 /// How long in-flight requests may take to finish during shutdown.
@@ -40,12 +37,14 @@ pub(super) struct DynamoDb {
     threads: Option<oneshot::Sender<Vec<SocketSender>>>,
     /// Each connection holds a receiver.
     is_stopping: watch::Sender<bool>,
-    archive: Option<(Arc<dyn ArchiveHost>, Handle)>,
 }
 
 impl DynamoDb {
     /// Binds the port, if one is set. It serves nothing until [`DynamoDb::start`].
-    pub(super) async fn bind(settings: &DynamoDbSettings) -> Result<DynamoDb> {
+    pub(super) async fn bind(
+        settings: &DynamoDbSettings,
+        supervisor: &Supervisor,
+    ) -> Result<DynamoDb> {
         let mut dynamodb = DynamoDb::default();
         let Some(address) = settings.listen else { return Ok(dynamodb) };
         let listener = TcpListener::bind(address).await.map_err(|error| {
@@ -55,36 +54,26 @@ impl DynamoDb {
         })?;
         let (sender, threads) = oneshot::channel();
         dynamodb.threads = Some(sender);
-        dynamodb.tasks.spawn(async move {
+        dynamodb.tasks.spawn(supervisor.supervise("accept-dynamodb", async move {
             let threads = tokio::select! {
                 Ok(threads) = threads => threads,
                 never = reject_clients(&listener) => match never {},
             };
             accept::accept(listener, threads).await;
-        });
+        }));
         Ok(dynamodb)
     }
 
-    /// Enables restores, which access the target on `runtime`. Call it before [`DynamoDb::start`].
-    pub(super) fn use_archive(&mut self, host: Arc<dyn ArchiveHost>, runtime: Handle) {
-        self.archive = Some((host, runtime));
-    }
-
     /// Starts to serve and to maintain tables. The node must be ready.
-    pub(super) fn start(
-        &mut self,
-        settings: &Settings,
-        admin: &AdminService,
-        names: &Arc<KeyspaceNames>,
-        metrics: &Arc<Metrics>,
-        certificates: &Option<Arc<Certificates>>,
-        runtimes: &[Handle],
-    ) {
+    pub(super) fn start(&mut self, node: &Node, services: &Services) {
+        let Node { supervisor, runtimes, .. } = node;
+        let Services { admin, metrics, archiver, .. } = services;
+        let (settings, certificates) = (&node.config.node, &node.certificates[0]);
         let memory_bytes = admin.driver.admission().plan.table_restore_bytes;
-        let archive = self.archive.take().map(|(host, runtime)| {
-            NodeArchive::new(host, runtime, settings.data.clone(), memory_bytes)
-        });
-        let gateway = Arc::new(Gateway::new(Arc::new(NodeHost::new(admin, names, archive))));
+        let (host, runtime) = (Arc::clone(&archiver.host), archiver.runtime.clone());
+        let archive = NodeArchive::new(host, runtime, settings.data.clone(), memory_bytes);
+        let host = NodeHost::new(admin, &node.state_sync.names, archive, supervisor);
+        let gateway = Arc::new(Gateway::new(Arc::new(host)));
         metrics.tables.report_those_of(&gateway);
         if let Some(threads) = self.threads.take() {
             let checks_host =
@@ -106,7 +95,8 @@ impl DynamoDb {
         }
         // An index build must not delay the metadata group, which runs on the current thread.
         let runtime = runtimes.last().expect("a node has a serving thread");
-        self.tasks.spawn_on(async move { match gateway.maintain().await {} }, runtime);
+        let maintenance = async move { gateway.maintain().await };
+        self.tasks.spawn_on(supervisor.supervise(host::MAINTENANCE, maintenance), runtime);
     }
 
     /// Closes the port, and waits for the requests in flight. A request has several steps, so the

@@ -11,6 +11,7 @@ use crate::node::watchdog::Watchdog;
 use crate::service::KvService;
 use futures_util::future::join_all;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::server::NamedService;
 use tonic_health::ServingStatus;
@@ -43,14 +44,14 @@ pub(super) async fn set_ready(health: &HealthReporter, is_ready: bool) {
 
 /// Updates the status of a node that has started and is ready.
 pub(super) async fn maintain(
-    health: &HealthReporter,
-    meta: &Meta,
-    driver: &Driver,
-    watchdog: &Watchdog,
+    health: HealthReporter,
+    meta: Meta,
+    driver: Arc<Driver>,
+    watchdog: Watchdog,
 ) -> Infallible {
     tokio::select! {
-        never = maintain_ready(health, meta, driver) => never,
-        never = maintain_preferred(health, meta, watchdog) => never,
+        never = maintain_ready(&health, &meta, &driver) => never,
+        never = maintain_preferred(&health, &meta, &watchdog) => never,
     }
 }
 

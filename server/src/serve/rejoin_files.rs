@@ -4,30 +4,28 @@ use crate::node::identity::Identity;
 use crate::node::membership::member_file::Member;
 use crate::node::membership::set_aside::SetAside;
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::supervisor::report_error;
+use treering_dataplane::base::task::run_blocking;
 use treering_meta::{Meta, MetaState};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the member file up to date, and deletes the files that were set aside.
-pub(super) async fn maintain(meta: &Meta, identity: Identity, data: &Path) -> Infallible {
-    let data = data.to_owned();
+pub(super) async fn maintain(meta: Meta, identity: Identity, data: PathBuf) -> Infallible {
     let mut files = Files { data, identity, written: None, set_aside: None };
     let mut has_failed = false;
     loop {
         let state = meta.state();
-        let updating = spawn_blocking(move || (files.update(&state), files));
-        // The runtime is shutting down.
-        let Ok((result, returned)) = updating.await else { return std::future::pending().await };
+        let (result, returned) = run_blocking(move || (files.update(&state), files)).await;
         files = returned;
         if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
             tracing::warn!(%error, "cannot update the data directory; retrying");
         }
-        has_failed = result.is_err();
+        has_failed = result.map_err(report_error).is_err();
         sleep(INTERVAL).await;
     }
 }

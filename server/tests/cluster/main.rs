@@ -67,4 +67,5 @@ mod split_clients;
 mod split_recovery;
 mod stale_copy;
 mod tables;
+mod tasks;
 mod three_nodes;

@@ -6,13 +6,14 @@
 use super::load_sampler::LoadSampler;
 use super::splitter::Splitter;
 use super::{reports, space_reclaimer, tablet_sizes};
-use crate::settings::{ScalingSettings, Settings};
+use crate::settings::Config;
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
-use treering_dataplane::base::task;
+use treering_dataplane::base::supervisor::{Supervisor, report_error};
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 use treering_replication::balance::{self, Plan, Schedule};
@@ -26,19 +27,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOGGED_NODE_COUNT_MAX: usize = 8;
 
 /// Spawns the background tasks. They hold no strong reference to `driver` between samples.
-pub(crate) fn spawn(
-    meta: &Meta,
-    driver: &Arc<Driver>,
-    settings: &Settings,
-    scaling: &ScalingSettings,
-) {
-    let clock = driver.admission().clock;
-    task::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
-    task::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));
-    task::spawn(tablet_sizes::run(meta.clone(), Arc::downgrade(driver), clock));
+pub(crate) fn spawn(supervisor: &Supervisor, meta: &Meta, driver: &Arc<Driver>, config: &Config) {
+    let (clock, weak) = (driver.admission().clock, || Arc::downgrade(driver));
+    let Config { node: settings, scaling, .. } = config;
+    supervisor.spawn("load-sampler", LoadSampler::new(driver, settings, scaling).run(weak()));
+    supervisor.spawn("space-reclaimer", space_reclaimer::run(meta.clone(), weak(), clock));
+    supervisor.spawn("tablet-sizes", tablet_sizes::run(meta.clone(), weak(), clock));
     let splitter = Splitter {
         meta: meta.clone(),
-        driver: Arc::downgrade(driver),
+        driver: weak(),
         clock,
         tablet_bytes: scaling.tablet_size,
         threads: settings.threads,
@@ -46,11 +43,11 @@ pub(crate) fn spawn(
     };
     meta.observations().is_auto_split_off = !scaling.auto_split;
     if scaling.auto_split {
-        task::spawn(splitter.run());
+        supervisor.spawn("splitter", splitter.run());
     }
     if scaling.balance {
         let balancer = Balancer { meta: meta.clone(), clock };
-        task::spawn(balancer.run(Arc::downgrade(driver)));
+        supervisor.spawn("balancer", balancer.run(weak()));
     }
 }
 
@@ -90,8 +87,7 @@ impl Balancer {
             });
         let reports: BTreeMap<_, _> = reports.try_collect().await?;
         let epoch = state.cluster.epoch();
-        let planning = tokio::task::spawn_blocking(move || balance::plan(&state.cluster, &reports));
-        let plan = planning.await.map_err(|error| error.to_string())?;
+        let plan = run_blocking(move || balance::plan(&state.cluster, &reports)).await;
         let is_confirmed = schedule.confirm(self.clock.now().steady_us, plan.as_ref());
         let Some(plan) = plan else {
             tracing::debug!("the tablets are balanced; the nodes differ for other reasons");
@@ -110,7 +106,8 @@ impl Balancer {
         }
         let Plan { swaps, moved_bytes, .. } = plan;
         let swap_count = swaps.len();
-        self.meta.swap_replicas(swaps).await.map_err(|error| error.to_string())?;
+        let swapped = self.meta.swap_replicas(swaps).await.map_err(|error| error.to_string());
+        swapped.inspect_err(|error| report_error(error))?;
         tracing::info!(unit, nodes, swap_count, moved_bytes, "swapping replicas to balance load");
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
 use treering_replication::balance::MoveLimit;
 use treering_replication::membership::NodeLoad;
@@ -69,15 +70,11 @@ impl LoadSampler {
             tokio::time::sleep(INTERVAL).await;
             let Some(driver) = driver.upgrade() else { return };
             // Reading the storage engine's statistics can block on a manifest write.
-            let sampling = tokio::task::spawn_blocking(move || {
+            let sampling = run_blocking(move || {
                 self.sample(&driver);
                 self
             });
-            match sampling.await {
-                Ok(sampler) => self = sampler,
-                Err(error) if error.is_cancelled() => return,
-                Err(error) => return tracing::error!(%error, "load sampling has stopped"),
-            }
+            self = sampling.await;
         }
     }
 

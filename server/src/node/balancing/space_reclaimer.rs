@@ -6,6 +6,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::supervisor::report_error;
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 
@@ -29,11 +31,13 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
             if !is_quiet && clock.elapsed() < deadline {
                 continue;
             }
-            match tokio::task::spawn_blocking(move || store.reclaim_deleted_spans()).await {
-                Ok(Ok(())) => reclaimed_count = Some(count),
-                // The event log reports the storage fault.
-                Ok(Err(error)) => tracing::debug!(%error, "cannot free disk space yet; retrying"),
-                Err(_) => return,
+            match run_blocking(move || store.reclaim_deleted_spans()).await {
+                Ok(()) => reclaimed_count = Some(count),
+                Err(error) => {
+                    // The event log reports the storage fault.
+                    tracing::debug!(%error, "cannot free disk space yet; retrying");
+                    report_error(error);
+                }
             }
         }
         deadline = clock.elapsed() + DELAY_MAX;

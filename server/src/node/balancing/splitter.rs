@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::driver::Driver;
 use treering_meta::{Meta, automatic_max};
 use treering_replication::balance::{Split, SplitPolicy};
@@ -65,6 +66,7 @@ impl Splitter {
                 Ok(()) => publish(&self.meta, self.clock, vec![Event::Info(reason)]),
                 Err(error) => {
                     tracing::info!(%error, reason, "a split is postponed");
+                    report_error(error);
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }

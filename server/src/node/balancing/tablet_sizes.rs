@@ -5,6 +5,7 @@
 use super::pacing::pause_after;
 use std::sync::Weak;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::base::wire::v1::TabletSizes;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
@@ -16,9 +17,7 @@ const IDLE_FACTOR: u32 = 200;
 pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
     while let Some(driver) = driver.upgrade() {
         let (state, start) = (meta.state(), clock.elapsed());
-        let measuring = tokio::task::spawn_blocking(move || measure(&driver, &state.cluster));
-        // The task is cancelled only at shutdown.
-        let Ok(sizes) = measuring.await else { return };
+        let sizes = run_blocking(move || measure(&driver, &state.cluster)).await;
         meta.observations().tablet_sizes = sizes;
         tokio::time::sleep(pause_after(clock.elapsed() - start, IDLE_FACTOR)).await;
     }

@@ -16,6 +16,7 @@ use metadata::MetadataLog;
 use std::sync::Arc;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 use treering_replication::base::ids::NodeId;
@@ -53,11 +54,11 @@ async fn log_health_events(meta: &Meta, driver: Arc<Driver>, clock: Clock) {
         publish(meta, clock, archive_log.observe(&meta.archive(), driver.now_ms()));
         let observer = meta.clone();
         // The storage engine's health report may have to wait for a manifest write.
-        let observing = tokio::task::spawn_blocking(move || {
+        let observing = run_blocking(move || {
             let health = Health::observe(&observer, &driver);
             (!driver.is_draining()).then_some(health)
         });
-        let Ok(Some(health)) = observing.await else { return };
+        let Some(health) = observing.await else { return };
         publish(meta, clock, log.observe(health, clock.elapsed() - started_at));
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -12,6 +12,7 @@ mod dynamodb;
 mod label;
 mod replication;
 mod resources;
+mod tasks;
 mod topology;
 
 use label::label_value;
@@ -26,6 +27,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use treering_archive::Worker;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::supervisor::Supervisor;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::metrics::CallMetrics;
 use treering_meta::Meta;
@@ -61,6 +63,12 @@ impl Metrics {
             calls,
             archive_worker,
         }
+    }
+
+    /// Adds the metrics of the background tasks.
+    pub(crate) fn with_tasks(mut self, supervisor: &Supervisor) -> Metrics {
+        self.registry.register_collector(Box::new(tasks::TaskCollector(supervisor.clone())));
+        self
     }
 
     pub(crate) fn report_uploads_of(&self, worker: &Arc<Worker>) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::supervisor::Supervisor;
 use treering_dataplane::base::wire::is_dynamodb_name;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::keyspace_names::KeyspaceNames;
@@ -18,6 +19,8 @@ use treering_replication::base::token::{Tablets, Token};
 use treering_replication::cluster::{FeatureCommand, RAFT, Settings};
 use treering_replication::request::{Request, RequestError, Response};
 
+/// The name of the task that maintains the tables.
+pub(super) const MAINTENANCE: &str = "dynamodb-maintenance";
 const TABLET_COUNT_MIN: u32 = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -26,7 +29,8 @@ pub(super) struct NodeHost {
     driver: Arc<Driver>,
     meta: Meta,
     names: Arc<KeyspaceNames>,
-    archive: Option<NodeArchive>,
+    archive: NodeArchive,
+    supervisor: Supervisor,
     /// Held during a creation, so that concurrent requests propose it once.
     creation: Mutex<()>,
 }
@@ -35,7 +39,8 @@ impl NodeHost {
     pub(super) fn new(
         admin: &AdminService,
         names: &Arc<KeyspaceNames>,
-        archive: Option<NodeArchive>,
+        archive: NodeArchive,
+        supervisor: &Supervisor,
     ) -> NodeHost {
         NodeHost {
             node: admin.node,
@@ -43,6 +48,7 @@ impl NodeHost {
             meta: admin.meta.clone(),
             names: Arc::clone(names),
             archive,
+            supervisor: supervisor.clone(),
             creation: Mutex::default(),
         }
     }
@@ -180,7 +186,11 @@ impl Host for NodeHost {
     }
 
     fn archive(&self) -> Option<&dyn Archive> {
-        Some(self.archive.as_ref()?)
+        Some(&self.archive)
+    }
+
+    fn report_error(&self, error: &str) {
+        self.supervisor.report_error(MAINTENANCE, error);
     }
 }
 
