@@ -25,6 +25,7 @@ use treering_status::health::RAFT_LEADERS;
 use treering_status::hot_spots::{self, is_truncated};
 use treering_status::tablets::{is_fixed, split_target};
 use treering_status::text::{escape, escape_message};
+use treering_status::upgrade;
 
 /// The maximum number of hot keys, and of hot tablets, in a snapshot.
 const HOT_SPOT_COUNT_MAX: usize = 10;
@@ -74,6 +75,7 @@ pub(crate) fn render(observation: &Observation) -> Value {
         "node": status.node,
         "leader": Some(status.leader).filter(|id| *id != 0),
         "problems": problems.collect::<Vec<_>>(),
+        "upgrade": upgrade::describe(status),
         "nodes": nodes.collect::<Value>(),
         "keyspaces": keyspaces.collect::<Value>(),
         "dynamodb": dynamodb(details),

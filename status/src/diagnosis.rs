@@ -10,6 +10,7 @@ use crate::health::{
     DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
     is_skewed,
 };
+use crate::upgrade::is_too_old;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -141,6 +142,7 @@ pub fn describe_links(status: &StatusResponse, node: &NodeStatus) -> Option<Stri
 /// Returns the problems of the cluster, the most urgent first. A healthy cluster has none.
 pub fn diagnose(status: &StatusResponse) -> Vec<Problem> {
     let checks = [
+        outdated_binaries,
         outage,
         missing_leader,
         faults,
@@ -413,6 +415,19 @@ fn overload(status: &StatusResponse) -> Option<Problem> {
     let (problem, _) = on_live_nodes(status, ["is overloaded", "are overloaded"], describe)?;
     let command = format!("treering serve --join {}", seed(status));
     Some(Problem { remedies: vec![remedy("Reduce the load, or add a node", command)], ..problem })
+}
+
+fn outdated_binaries(status: &StatusResponse) -> Option<Problem> {
+    let outdated = || status.nodes.iter().filter(|it| is_too_old(status, it)).map(|it| it.id);
+    let first = outdated().next()?;
+    let purpose = format!("Install the new release on node {first}, and restart it");
+    Some(Problem {
+        severity: Severity::Warning,
+        title: title(outdated(), "runs too old a release", "run too old a release"),
+        effects: vec!["The upgrade is finalized, so the others reject its messages.".to_owned()],
+        reports: Vec::new(),
+        remedies: vec![remedy(purpose, RESTART_COMMAND)],
+    })
 }
 
 fn clock_skew(status: &StatusResponse) -> Option<Problem> {

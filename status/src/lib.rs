@@ -10,6 +10,7 @@
 //! | [`availability`] | Finds the tablets that lack replicas. |
 //! | [`diagnosis`] | Derives the problems of a cluster, and their remedies. |
 //! | [`hot_spots`], [`tablets`] | Sum the hot keys and tablets; interpret splits. |
+//! | [`upgrade`] | Describes an unfinished upgrade. |
 
 #![allow(missing_docs, reason = "many items are public only for treering-server")]
 
@@ -21,3 +22,4 @@ pub mod hot_spots;
 pub mod size;
 pub mod tablets;
 pub mod text;
+pub mod upgrade;

@@ -52,7 +52,8 @@ export function renderHealth(snapshot, isStale) {
   const { problems } = snapshot;
   const banners = problems.map(problemBanner);
   // Old data cannot show that the cluster is healthy.
-  update(byId("health"), problems.length > 0 ? banners : !isStale && healthyBanner(snapshot));
+  const health = problems.length > 0 ? banners : !isStale && healthyBanner(snapshot);
+  update(byId("health"), health, snapshot.upgrade && upgradeBanner(snapshot.upgrade));
   const state = isStale ? "Disconnected" : problems[0]?.title;
   document.title = [state, snapshot.cluster, "Treering console"].filter(Boolean).join(" · ");
   update(byId("cluster"), snapshot.cluster);
@@ -74,6 +75,14 @@ function healthyBanner({ nodes, keyspaces }) {
     html("h2", { role: "status" }, title),
     html("p", {}, waiting === 0 && "All nodes are up, and the metadata has a leader. ", detail),
   );
+}
+
+/** @param {string} text */
+function upgradeBanner(text) {
+  // The odd parts are commands.
+  const parts = text.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
+  const title = html("h2", {}, "Upgrade in progress");
+  return html("div", { id: "upgrade", class: "banner inline info" }, title, html("p", {}, parts));
 }
 
 /** @param {Problem} problem */

@@ -144,10 +144,7 @@ function nodeColumns({ nodes, leader }) {
     reports.some((it) => it.raft_leaders > 0) &&
       reported("Leads", (it) => it.raft_leaders, count, "Raft tablets that this node leads"),
     reported("Uptime", (it) => it.uptime_s, duration),
-    new Set(reports.map((it) => it.version)).size > 1 && {
-      title: "Version",
-      cell: (node) => node.report?.version ?? MISSING,
-    },
+    { title: "Release", cell: (node) => node.report?.version ?? MISSING },
   ];
   return columns.filter((column) => column !== false);
 }

@@ -10,6 +10,7 @@
  * @property {number} node The node that serves the page.
  * @property {number | null} leader
  * @property {Problem[]} problems The most urgent first.
+ * @property {string | null} upgrade Describes an upgrade that is not finalized.
  * @property {ClusterNode[]} nodes
  * @property {Keyspace[]} keyspaces
  * @property {{count: number, tables: DynamoDbTable[]}} dynamodb

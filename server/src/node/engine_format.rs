@@ -2,8 +2,9 @@
 //!
 //! A node creates its database before it knows its cluster, and so with the oldest format.
 
-use std::convert::Infallible;
 use std::time::Duration;
+use treering_dataplane::base::supervisor::report_error;
+use treering_dataplane::base::task::run_blocking;
 use treering_lsm::{Db, FormatVersion};
 use treering_meta::Meta;
 use treering_replication::cluster::ClusterVersion;
@@ -17,21 +18,18 @@ pub(crate) fn of(version: ClusterVersion) -> FormatVersion {
 }
 
 /// Raises the format of `db` whenever the stored cluster version allows that.
-pub(crate) async fn maintain(meta: Meta, db: Db) -> Infallible {
+pub(crate) async fn maintain(meta: Meta, db: Db) {
     let mut states = meta.watch();
-    loop {
+    states.mark_changed();
+    while states.changed().await.is_ok() {
         let (format, db) = (of(states.borrow_and_update().cluster.version()), db.clone());
-        if format > db.format_version() {
-            let raised = tokio::task::spawn_blocking(move || db.raise_format_version(format)).await;
-            if let Ok(Err(error)) = raised {
-                tracing::warn!(%error, "cannot raise the engine format to {format}; retrying");
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
-        }
-        if states.changed().await.is_err() {
-            // The metadata log has failed, which shuts the node down.
-            return std::future::pending().await;
+        if format > db.format_version()
+            && let Err(error) = run_blocking(move || db.raise_format_version(format)).await
+        {
+            tracing::warn!(%error, "cannot raise the engine format to {format}; retrying");
+            report_error(error);
+            tokio::time::sleep(RETRY_DELAY).await;
+            states.mark_changed();
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::node::balancing::balancer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::membership::detours::Detours;
 use crate::node::monitoring::events::log_events;
-use crate::node::{healer, slowness};
+use crate::node::{engine_format, healer, slowness};
 use std::sync::Arc;
 use tokio::sync::watch;
 use treering_dataplane::base::clock::Clock;
@@ -32,6 +32,8 @@ pub(super) fn spawn_for_node(node: &Node) {
     balancer::spawn(tasks, &node.meta, &node.driver, config);
     tasks.spawn("events", log_events(meta(), Arc::clone(&node.driver), clock));
     tasks.spawn_while_serving("rejoin-files", rejoin_files::maintain(meta(), node.identity, data));
+    let db = node.driver.store().db().clone();
+    tasks.spawn_while_serving("engine-format", engine_format::maintain(meta(), db));
     tasks.spawn_while_serving("progress-marks", maintain_marks(meta()));
 }
 

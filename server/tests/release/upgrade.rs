@@ -54,6 +54,7 @@ async fn formats_rise_only_after_a_confirmed_finalize_with_all_nodes_up() {
     assert_eq!((&status["cluster_version"], &status["is_finalized"]), (&json!(3), &json!(false)));
     assert_eq!(status["oldest_release"], "0.3.0");
     assert!(output(&mut nodes[1].command("upgrade")).contains("enable   engine format 4"));
+    assert!(output(&mut nodes[1].command("status")).contains("upgrade is not finalized"));
     assert_eq!(nodes.each_ref().map(engine_format), [FormatVersion::V3; 4]);
 
     for node in &nodes[2..] {
@@ -61,6 +62,7 @@ async fn formats_rise_only_after_a_confirmed_finalize_with_all_nodes_up() {
     }
     for node in &nodes {
         assert_eq!(upgrade_status(node)["is_finalized"], true);
+        assert_eq!(node.status()["upgrade"], Value::Null);
         await_newest_format(node);
     }
     verify_keyspaces(&nodes[1], &fixture.expected).await;

@@ -27,6 +27,7 @@ use treering_status::health::{
     RAFT_LEADERS, describe_certificate, describe_skew, is_skewed,
 };
 use treering_status::size::format_bytes;
+use treering_status::upgrade;
 
 /// The maximum number of columns in the diagram of `treering ring`.
 const RING_COLUMN_COUNT_MAX: usize = 64;
@@ -68,7 +69,9 @@ pub(crate) fn status(status: &StatusResponse) -> String {
         status.archive.as_ref().map_or(String::new(), |it| format!("  {}", archive::summary(it)));
     let problems = problems::problems(status);
     let event_count = if problems.is_empty() { 0 } else { PROBLEM_EVENT_COUNT };
-    let notes = load::hot_spots(status) + &events::latest(status, event_count) + &problems;
+    let upgrade = upgrade::describe(status).map_or(String::new(), |it| format!("\n{it}\n"));
+    let notes =
+        upgrade + &load::hot_spots(status) + &events::latest(status, event_count) + &problems;
     format!("{}\n{}\n{keyspaces}{archive}{notes}", heading(status), node_table(status))
 }
 
@@ -107,6 +110,7 @@ fn node_table(status: &StatusResponse) -> String {
         "repair age",
         "cpu",
         "requests/s",
+        "release",
     ];
     let mut rows = vec![(header.map(str::to_owned), Vec::new())];
     rows.extend(status.nodes.iter().map(|node| (node_row(status, node), node_notes(status, node))));
@@ -123,7 +127,7 @@ fn node_table(status: &StatusResponse) -> String {
     text
 }
 
-fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 11] {
+fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 12] {
     let node_replica_count: usize =
         status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
     let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
@@ -143,6 +147,7 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 11] {
         if_up(format_duration(fold_gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
         load(|load| format!("{:.0}%", f64::from(load.cpu_permille) / 10.0)),
         load(|load| load.requests_per_s.to_string()),
+        if node.version.is_empty() { "-".to_owned() } else { escape(&node.version).to_string() },
     ]
 }
 
@@ -318,6 +323,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "is_down": node.is_down,
         "is_voter": node.is_voter,
         "version": node.version,
+        "supported_version": Some(node.supported_version).filter(|it| *it > 0),
         "uptime_s": node.uptime_s,
         "bytes": node.bytes,
         "trouble": node.trouble,
@@ -350,6 +356,8 @@ pub(crate) fn json(status: &StatusResponse) -> Value {
         "leader": status.leader,
         "voters": voters(status).collect::<Value>(),
         "has_extended_raft": status.has_extended_raft,
+        "cluster_version": Some(status.cluster_version).filter(|it| *it > 0),
+        "upgrade": upgrade::describe(status),
         "is_healthy": faults(status).is_empty(),
         "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
         "keyspaces": status.keyspaces.iter().map(|it| keyspace_json(status, it)).collect::<Value>(),

@@ -1,4 +1,4 @@
-//! The metrics of a node's identity, and of the cluster's size, rebalancing and splits.
+//! The metrics of a node's identity, and of the cluster's size, version, moves and splits.
 
 use super::availability::encode_family;
 use super::label::label_value;
@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 use treering_meta::MetaState;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::Keyspace;
+use treering_replication::cluster::{ClusterVersion, Keyspace};
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
@@ -17,6 +17,12 @@ pub(super) fn encode(
 ) -> fmt::Result {
     let gauges = [
         ("cluster_nodes", "Nodes in the cluster, up or down", state.cluster.nodes().count()),
+        ("cluster_version", "The cluster version", state.cluster.version().number() as usize),
+        (
+            "supported_cluster_version",
+            "The newest cluster version that this binary supports; higher until finalizing",
+            ClusterVersion::NEWEST.number() as usize,
+        ),
         (
             "cluster_pending_moves",
             "Tablets in the whole cluster that are moving or waiting to move",
