@@ -19,6 +19,8 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
     assert sample.keys() == real_sample.keys()
     assert sample["report"].keys() == real_sample["report"].keys()
     assert snapshot["autoscaler"].keys() == real["autoscaler"].keys()
+    assert real["upgrade"] is None
+    snapshot["upgrade"] = "All nodes are upgraded. See `treering upgrade status`."
     page.route("**/api/snapshot", lambda route: route.fulfill(json=snapshot))
     page.route("**/ring", lambda route: route.fulfill(json=synthetic.ring()))
     page.goto(node.console_url)
@@ -28,6 +30,8 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
     assert rows.all_inner_texts()[:3] == ["Node 17", "Node 58", "Node 42"], "faults come first"
     expect(page.locator("#moves")).to_contain_text("96 tablets to move")
     expect(page.locator("#moves li").first).to_contain_text("from 99 to 100")
+    expect(page.locator("#upgrade code")).to_have_text("treering upgrade status")
+    expect(page.locator("#nodes tbody")).to_contain_text(sample["report"]["version"])
     autoscaler = page.locator("#autoscaler")
     expect(autoscaler).to_contain_text("99 data nodes (3 to 120)")
     expect(autoscaler).to_contain_text("In progress: draining node 99")

@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use std::fmt;
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
+use treering_cli::base::text::{align_columns, escape};
 use treering_cli::connection::Target;
 use treering_cli::connection::target::call;
 use treering_client::proto::upgrade_admin_client::UpgradeAdminClient;
 use treering_client::proto::{FinalizeUpgradeRequest, NodeStatus, StatusResponse};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::ClusterVersion;
-use treering_status::text::{align_columns, escape};
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct UpgradeCommand {
