@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::base::task;
 use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse, Place, Stamp};
 use treering_dataplane::net::hello::hello;
@@ -172,6 +173,7 @@ impl Meta {
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || fence.marks.save()).await {
             // The last durable mark stays valid, and storage faults are reported elsewhere.
             tracing::debug!(%error, "cannot save the progress marks");
+            report_error(error);
         }
     }
 

@@ -29,6 +29,7 @@ use tokio::sync::{Mutex, RwLock, oneshot, watch};
 use tonic::transport::Channel;
 use treering_archive::cluster::Record;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::base::thread_safe::thread_safe;
 use treering_dataplane::base::wire::peer::{RaftRequest, raft_request};
 use treering_dataplane::net::dial::{Dialer, Route};
@@ -384,7 +385,10 @@ impl Meta {
             // Without a quorum a membership change never returns.
             match tokio::time::timeout(CHANGE_TIMEOUT, self.leader.maintain_membership()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(error, "cannot change the metadata voters"),
+                Ok(Err(error)) => {
+                    tracing::debug!(error, "cannot change the metadata voters");
+                    report_error(error);
+                }
                 Err(_) => tracing::debug!("a membership change timed out"),
             }
             let raised = tokio::time::timeout(CHANGE_TIMEOUT, self.leader.raise_if_due()).await;

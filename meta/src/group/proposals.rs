@@ -13,6 +13,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
 use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::NodeId;
@@ -91,6 +92,7 @@ impl Meta {
                     Ok((_, index)) => last_index = index,
                     Err(error) => {
                         tracing::debug!(%error, "cannot commit the progress of a tablet migration");
+                        report_error(error);
                         // The remaining commands may be outdated by now.
                         break;
                     }

@@ -77,6 +77,8 @@ impl Leader {
                 return Err(MetaError::Refused(reason.to_owned()));
             }
             Payload::FirstJoin { ref join, .. } if self.state.borrow().addresses.is_empty() => {
+                // It sets the version, against which other joins are checked.
+                let _guard = self.change_lock.lock().await;
                 limits::check(&self.state.borrow(), join).map_err(MetaError::Refused)?;
                 return self.write(payload).await;
             }
