@@ -75,7 +75,7 @@ fn banner_names_a_page_that_needs_no_other_host() {
         let response = get(&node, line, &[("Accept", "text/html,*/*")]);
         assert_eq!((response.status, &*response.headers["location"]), (307, "console/"));
     }
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/console/page");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../console/src/page");
     for entry in std::fs::read_dir(directory).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         // This file only declares types.
