@@ -460,7 +460,7 @@ mod tests {
     fn raft_tablet_whose_old_replicas_are_down_is_shown_as_unavailable() {
         let node = |id| NodeStatus { id, weight: 100, is_down: id > 4, ..NodeStatus::default() };
         let (members, moves_to) = (vec![4, 5, 6], vec![1, 2, 3]);
-        let tablets = vec![TabletStatus { members, moves_to, is_switched: true, ..<_>::default() }];
+        let tablets = vec![TabletStatus { members, moves_to, is_switched: true }];
         let keyspace =
             KeyspaceStatus { engine: "raft".to_owned(), replicas: 3, tablets, ..<_>::default() };
         let (nodes, keyspaces) = ((1..=6).map(node).collect(), vec![keyspace]);
