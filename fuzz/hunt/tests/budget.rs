@@ -119,6 +119,24 @@ mod long {
 
     #[test]
     #[ignore = "long"]
+    fn suite_23_upgrades() {
+        run_with_ci_budget("upgrades");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_24_sloppy_upgrades() {
+        run_with_ci_budget("sloppy-upgrades");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_25_raft_upgrades() {
+        run_with_ci_budget("raft-upgrades");
+    }
+
+    #[test]
+    #[ignore = "long"]
     fn suite_07_bit_flip() {
         run_with_ci_budget("bit-flip");
     }

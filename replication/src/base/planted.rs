@@ -184,6 +184,12 @@ bugs! {
         "the halves of a split group skip its changes";
     VersionStoredEarly = "version-stored-early":
         "a cluster of version 3 encodes its state as version 4 does, which 0.3.0 cannot read";
+    RaiseIgnoresUnknown = "version-raise-ignores-unknown":
+        "the cluster version rises although a node does not respond";
+    JoinUnchecked = "version-join-unchecked":
+        "a node joins although its binary does not support the cluster version";
+    OldPeerQueried = "version-old-peer-queried":
+        "a scan queries replicas for runs of tombstones, although their release lacks them";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

@@ -9,6 +9,7 @@
 
 use super::Cluster;
 use crate::base::ids::NodeId;
+use crate::base::planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -155,7 +156,9 @@ impl ClusterVersion {
         self,
         nodes: impl IntoIterator<Item = (NodeId, Option<ClusterVersion>)>,
     ) -> Result<(), String> {
-        let mut obstacles = nodes.into_iter().filter(|(_, version)| *version < Some(self));
+        let is_checked = |it: &(_, Option<_>)| it.1.is_some() || !planted(Bug::RaiseIgnoresUnknown);
+        let mut obstacles =
+            nodes.into_iter().filter(is_checked).filter(|(_, version)| *version < Some(self));
         let Some((NodeId(node), version)) = obstacles.next() else { return Ok(()) };
         let obstacle = match version {
             Some(version) => format!("runs release {}; upgrade it", version.release()),
@@ -173,7 +176,7 @@ impl ClusterVersion {
     /// # Errors
     /// A message for the joining node.
     pub fn check_join(self, supported: ClusterVersion) -> Result<(), String> {
-        match supported >= self {
+        match supported >= self || planted(Bug::JoinUnchecked) {
             true => Ok(()),
             false => Err(format!(
                 "cluster version {self} requires release {} or later, and the joining node is \

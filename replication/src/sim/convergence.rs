@@ -31,6 +31,9 @@ impl Simulation<'_> {
                 ));
             }
         }
+        if let Some(reason) = self.unfinished_upgrade() {
+            return Some(reason);
+        }
         if let Some(node) = self.cluster.excluded().first() {
             return Some(format!("{node} is still excluded"));
         }

@@ -92,9 +92,9 @@ impl Simulation<'_> {
     /// Commits the plan of a running node that reaches the metadata log.
     pub(super) fn plan_healing(&mut self) {
         self.schedule(PLAN_INTERVAL_US, SimEvent::PlanHealing);
+        let connected = Vec::from_iter(self.machines.keys().filter(|id| self.reaches_log(**id)));
         let mut candidates = self.machines.iter().filter_map(|(id, machine)| {
-            let process =
-                machine.node.as_ref().filter(|_| !self.network.cut_from_log.contains(id))?;
+            let process = machine.node.as_ref().filter(|_| connected.contains(&id))?;
             Some(((*id, machine.process_number), process))
         });
         let Some(healer) = &mut self.healer else { return };

@@ -22,8 +22,12 @@
 //! [`simulate_raft`] injects the same faults into `raft` keyspaces, with their own clients and
 //! checks. [`simulate_rebuilds`] adds long outages and automatic rebuilds to either kind of run.
 //!
+//! In the runs of [`Plan::upgrade_seed`], the nodes also start on an earlier release. They are
+//! upgraded and rolled back during the faults, and the upgrade is finalized.
+//!
 //! For scripted tests without randomness, use [`TestCluster`].
 
+mod binaries;
 mod bulk;
 pub mod check;
 mod clients;
@@ -43,11 +47,13 @@ mod plan;
 mod process;
 mod quorum_run;
 mod raft;
+mod releases;
 mod run;
 mod sloppy;
 mod splits;
 mod targeted_faults;
 mod test_cluster;
+mod upgrades;
 
 pub use faults::Fault;
 pub use healing::simulate_rebuilds;

@@ -29,6 +29,7 @@ pub fn simulate_sloppy(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Repor
 }
 
 pub(super) fn run(mut simulation: Simulation<'_>) -> Result<Report, String> {
+    simulation.plan_upgrades();
     simulation.start_quorum_clients()?;
     if simulation.is_sloppy() {
         simulation.schedule(1_200_000, SimEvent::StartOutage);
@@ -50,6 +51,7 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
         while simulation.now_us < until_us {
             simulation.process_next_event();
         }
+        simulation.violation.take().map_or(Ok(()), Err)?;
         let Some(reason) = simulation.unconverged_reason() else {
             if simulation.now_us > healed_us + DRAIN_US {
                 break;

@@ -1,5 +1,6 @@
 //! The simulator's event loop, which executes a [`Plan`] and produces a [`Report`].
 
+use super::binaries::Binary;
 use super::bulk::BulkClients;
 use super::clients::PendingRequest;
 use super::corruption::CorruptRecords;
@@ -12,6 +13,7 @@ use super::process::Process;
 use super::raft::{self, RaftEvent};
 use super::splits::{SplitEvent, Splits};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
+use super::upgrades::{UpgradeEvent, Upgrades};
 use super::{NodeStores, Plan, Report, SimRandom, heads};
 use crate::balance::MoveLimit;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -73,12 +75,14 @@ pub(super) enum SimEvent {
     Heal,
     Raft(RaftEvent),
     Split(SplitEvent),
+    Upgrade(UpgradeEvent),
 }
 
 /// A simulated host. `node` and `store` are `None` while its process is down.
 pub(super) struct Machine {
     pub(super) node: Option<Process>,
     pub(super) store: Option<Box<dyn Store>>,
+    pub(super) binary: Binary,
     pub(super) corrupt_records: CorruptRecords,
     /// Incremented on every start and crash, so that events for an earlier process are dropped.
     pub(super) process_number: u64,
@@ -111,6 +115,8 @@ pub(super) struct Simulation<'a> {
     /// Set in a run with automatic rebuilds.
     pub(super) healer: Option<Healer>,
     pub(super) splits: Splits,
+    /// Set in a run that mixes versions.
+    pub(super) upgrades: Option<Upgrades>,
     /// The network is not restored before this time.
     pub(super) outage_end_us: u64,
     stores: &'a mut dyn NodeStores,
@@ -154,7 +160,7 @@ pub(super) struct Simulation<'a> {
     /// The epoch of all running nodes and the time at which they were first seen to agree, or
     /// `None` if they disagree.
     pub(super) agreed_epoch: Option<(Epoch, u64)>,
-    /// A violation that was detected during the fault phase.
+    /// A violation that was detected while an event was handled.
     pub(super) violation: Option<String>,
     /// The event log of the key in [`Plan::watch`].
     pub(super) key_log: Vec<String>,
@@ -190,6 +196,7 @@ impl<'a> Simulation<'a> {
             raft_events: VecDeque::new(),
             healer: None,
             splits: Splits::default(),
+            upgrades: None,
             outage_end_us: 0,
             stores,
             random: SimRandom::new(plan.seed ^ 0x5eed),
@@ -246,6 +253,11 @@ impl<'a> Simulation<'a> {
         self.protocol == Protocol::SloppyQuorums
     }
 
+    /// Fails the run, unless an earlier violation does.
+    pub(super) fn report_violation(&mut self, violation: String) {
+        self.violation.get_or_insert(violation);
+    }
+
     /// Schedules an event `after_us` microseconds from now.
     pub(super) fn schedule(&mut self, after_us: u64, event: SimEvent) {
         self.last_event_id += 1;
@@ -258,7 +270,11 @@ impl<'a> Simulation<'a> {
             self.queue.pop_first().expect("node timers keep the event queue non-empty");
         self.now_us = at_us;
         match event {
-            SimEvent::Deliver(from, to, message) => self.step(to, Input::Message { from, message }),
+            SimEvent::Deliver(from, to, message) => {
+                if let Some(message) = self.receive_as_binary(to, message) {
+                    self.step(to, Input::Message { from, message });
+                }
+            }
             SimEvent::Internal(node, process_number, shard, event) => {
                 if self
                     .machines
@@ -316,9 +332,11 @@ impl<'a> Simulation<'a> {
             SimEvent::Propose(command) => {
                 self.apply_command(&command);
             }
+            SimEvent::Announce(node, cluster) if self.binary_of(node) < cluster.version() => {}
             SimEvent::Announce(node, cluster) => self.step(node, Input::Cluster(*cluster)),
             SimEvent::Heal => self.heal(),
             SimEvent::Split(event) => self.on_split_event(event),
+            SimEvent::Upgrade(event) => self.on_upgrade_event(event),
             SimEvent::Raft(event) => self.raft_events.push_back(event),
         }
     }
@@ -378,6 +396,9 @@ impl<'a> Simulation<'a> {
             machine.wake_us = next_us;
             self.schedule(next_us.saturating_sub(self.now_us), SimEvent::Wake(id, process_number));
         }
+        if index == 0 && self.upgrades.is_some() {
+            self.check_adopted_version(id);
+        }
         // Like the server, pass inputs to other shards after the store requests and messages.
         outputs.sort_by_key(|output| match output {
             Output::Wake(_) => 1,
@@ -406,11 +427,13 @@ impl<'a> Simulation<'a> {
         if let Output::Store { request, .. } = &output {
             self.trigger_split_by(request);
             self.check_replaced_digests(id, request);
+            self.check_stored_version(id, request);
         }
         match output {
             Output::Send { to, message } => {
                 self.message_count += 1;
                 self.message_bytes += message.len() as u64;
+                let Some(message) = self.send_as_binary((id, to), message) else { return };
                 if self.plan.faults.contains(&Fault::Echo) {
                     self.network.record_sample(self.now_us, id, to, &message, &mut self.random);
                 }
@@ -512,7 +535,7 @@ impl<'a> Simulation<'a> {
             Output::Propose(command) => {
                 // Proposals travel over the network, so they can be lost or delayed too.
                 let is_lost = self.random.per_mille(self.network.conditions.lost);
-                if !is_lost && !self.network.cut_from_log.contains(&id) {
+                if !is_lost && self.reaches_log(id) {
                     let delay_us = 1000 + self.random.below(20_000);
                     self.schedule(delay_us, SimEvent::Propose(command));
                 }
@@ -546,9 +569,12 @@ impl<'a> Simulation<'a> {
     ) -> bool {
         let previous =
             (self.plan.ambushes > 0 && self.cluster.is_moving()).then(|| self.cluster.clone());
-        let epoch = self.cluster.epoch();
+        let (epoch, version) = (self.cluster.epoch(), self.cluster.version());
         if !change(&mut self.cluster) {
             return false;
+        }
+        if self.cluster.version() < version {
+            self.report_violation(format!("{entry:?} has lowered cluster version {version}"));
         }
         if self.cluster.epoch() != epoch {
             self.log_command(entry);
@@ -580,6 +606,7 @@ impl<'a> Simulation<'a> {
         let machine = Machine {
             node: None,
             store: None,
+            binary: self.joining_binary(),
             corrupt_records: CorruptRecords::default(),
             process_number,
             paused_until_us: 0,
@@ -620,6 +647,7 @@ impl<'a> Simulation<'a> {
             node.limit_moves(MoveLimit::Work(2 << 20));
         }
         machine.node = Some(Process::new(node, self.plan.seed, machine.process_number));
+        self.start_binary(id);
         let cluster = Box::new(self.cluster.clone());
         self.step(id, Input::Time);
         self.schedule(20_000, SimEvent::Announce(id, cluster));
@@ -640,6 +668,7 @@ impl<'a> Simulation<'a> {
 
     pub(super) fn report(&self, convergence_us: u64) -> Report {
         let mut gauges = self.bulk.counts.clone();
+        gauges.extend(self.upgrades.iter().flat_map(|it| &it.counts));
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         for (name, value) in nodes.flat_map(|node| node.gauges()).flat_map(|(_, list)| list) {
             *gauges.entry(name).or_default() += value;

@@ -6,6 +6,7 @@
 
 use super::Fault;
 use super::run::{Machine, SimEvent, Simulation};
+use super::upgrades::FEATURE_RETRY_US;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::FeatureCommand;
@@ -127,6 +128,9 @@ impl Simulation<'_> {
                     let node = self.random_node();
                     self.inject_fault(Fault::Damage, self.corrupted_node.unwrap_or(node));
                 }
+            }
+            SplitEvent::Request(_) if self.awaits_features() => {
+                self.schedule(FEATURE_RETRY_US, SimEvent::Split(event));
             }
             SplitEvent::Request(number) => {
                 self.splits.armed.remove(&number);

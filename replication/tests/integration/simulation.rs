@@ -85,6 +85,21 @@ fn groups_of_blind_writes_keep_their_guarantees() {
 }
 
 #[test]
+fn upgrades_and_rollbacks_keep_the_guarantees() {
+    // `hunt upgrades` runs the numbers from 1.
+    let numbers = 1_000_000..1_000_004;
+    let runs = [
+        run_seeds(numbers.clone(), |it| Plan::from_seed(Plan::upgrade_seed(it)), simulate),
+        run_seeds(numbers, |it| Plan::raft_from_seed(Plan::upgrade_seed(it)), simulate_raft),
+    ];
+    let steps = ["upgrade", "rollback", "finalize refused", "finalized during faults"];
+    for step in steps.into_iter().chain(["old binary after finalizing", "messages fenced"]) {
+        let has_happened = runs.iter().any(|counts| counts.contains_key(step));
+        assert!(std::env::var_os("TREERING_SEEDS").is_some() || has_happened, "{step}");
+    }
+}
+
+#[test]
 fn raft_operations_succeed_without_faults() {
     let weather = NetworkConditions::RELIABLE;
     let plan = Plan { faults: Vec::new(), weather, ambushes: 0, ..Plan::raft_from_seed(1) };

@@ -57,6 +57,7 @@ mod instrumented {
     const SLOPPY_CLUSTERS_SUITE: u8 = 18;
     const RAFT_CLUSTERS_SUITE: u8 = 19;
     const REBUILD_SUITE: u8 = 21;
+    const UPGRADE_SUITE: u8 = 23;
     /// The number of clusters to simulate per replication bug. The rarest bugs need several
     /// hundred.
     const CLUSTERS_MAX: u64 = 2000;
@@ -137,6 +138,7 @@ mod instrumented {
             SLOPPY_CLUSTERS_SUITE,
             RAFT_CLUSTERS_SUITE,
             REBUILD_SUITE,
+            UPGRADE_SUITE,
         ];
         let mut running = "nothing".to_owned();
         loop {
@@ -259,6 +261,7 @@ mod instrumented {
             "released-undelivered" | "split-held-not-inherited" => SLOPPY_CLUSTERS_SUITE,
             "sloppy-duplicate-kept" => SLOPPY_CLUSTERS_SUITE,
             "rebuild-skips-copy" => REBUILD_SUITE,
+            _ if name.starts_with("version-") => UPGRADE_SUITE,
             _ if name.starts_with("raft-") => RAFT_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
             "failed-sync-retried" => 6,

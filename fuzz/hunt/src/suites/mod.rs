@@ -18,6 +18,7 @@ mod model;
 mod power_cut;
 mod soak;
 mod threads;
+mod upgrades;
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{CHILD_ARGUMENT, init_child};
@@ -43,6 +44,9 @@ pub const SUITES: &[Suite] = &[
     clusters::RAFT_SUITE,
     full_disk::SUITE,
     clusters::REBUILD_SUITE,
+    upgrades::SUITE,
+    upgrades::SLOPPY_SUITE,
+    upgrades::RAFT_SUITE,
 ];
 
 /// A suite that always fails. It proves that the runner detects and reports failures.

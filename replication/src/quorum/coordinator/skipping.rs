@@ -19,6 +19,7 @@ use super::run_bounds::{RunThresholds, Window, between, sides};
 use crate::base::coding::put_postcard;
 use crate::base::id_table::IdTable;
 use crate::base::ids::NodeId;
+use crate::base::planted::{Bug, planted};
 use crate::cluster::Feature;
 use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::Io;
@@ -110,7 +111,11 @@ impl PartitionScan {
         }
         let counts = |node| self.read.level != Level::LocalQuorum || cx.is_in_same_datacenter(node);
         let replicas = cx.members(tablet_of(cx, &self.remaining.start)).read.iter().copied();
-        let has_runs = |node| node == cx.node || cx.peers.supports(node, Feature::TombstoneRuns);
+        let has_runs = |node| {
+            node == cx.node
+                || cx.peers.supports(node, Feature::TombstoneRuns)
+                || planted(Bug::OldPeerQueried)
+        };
         replicas.filter(|node| counts(*node) && cx.is_reachable(*node) && has_runs(*node)).collect()
     }
 }

@@ -15,6 +15,7 @@ pub(super) type Records = BTreeMap<Key, VersionedValue>;
 
 /// Returns the records on which all replicas agree, or why the cluster has not converged yet.
 pub(super) fn check(sim: &Simulation<'_>) -> Result<Records, String> {
+    sim.unfinished_upgrade().map_or(Ok(()), Err)?;
     let keyspaces = KEYSPACES.map(|id| keyspace(&sim.cluster, id));
     if let Some(it) = keyspaces.iter().find(|it| it.moves_left() > 0 || !it.excluded().is_empty()) {
         return Err(format!("tablets still have to move: {it:?}"));

@@ -59,13 +59,18 @@ fn apply(sim: &mut Simulation<'_>, command: &FeatureCommand) -> bool {
 }
 
 impl Features {
-    /// Of 10 runs, 8 start with extended Raft, 1 gets it during the faults, and 1 never does.
+    /// Of 10 runs, 8 start with extended Raft, 1 gets it during the faults, and 1 never does. A
+    /// run that mixes versions gets it with cluster version 3.
     pub(super) fn create_keyspaces(sim: &mut Simulation<'_>) -> Result<Features, String> {
         let factor = [1, 2, 5, 5].get(sim.random.below(16) as usize).copied().unwrap_or(3);
         // With 16 tablets, most groups are idle.
         let first_count =
             if sim.random.per_mille(70) { 16 } else { 4.min(1 << sim.random.below(4)) };
-        let (kind, mut streams) = (sim.random.below(10), BTreeMap::new());
+        let kind = match sim.upgrades {
+            Some(_) => 2 - u64::from(sim.awaits_features()),
+            None => sim.random.below(10),
+        };
+        let mut streams = BTreeMap::new();
         for (id, tablet_count) in KEYSPACES.into_iter().zip([first_count, 1 << sim.random.below(2)])
         {
             let settings = Settings {

@@ -24,6 +24,7 @@ mod workload;
 pub(super) use event::RaftEvent;
 
 use super::run::{CONVERGENCE_TIMEOUT_US, Protocol, SimEvent, Simulation};
+use super::upgrades::FEATURE_RETRY_US;
 use super::{Fault, NodeStores, Plan, Report, SimRandom};
 use crate::cluster::{Feature, RAFT};
 use crate::node::builtin_engine;
@@ -88,6 +89,7 @@ pub(super) fn run_simulation(
     mut sim: Simulation<'_>,
     loses_majorities: bool,
 ) -> Result<Report, String> {
+    sim.plan_upgrades();
     let features = Features::create_keyspaces(&mut sim)?;
     let (clients, consumers) =
         (Clients::start(&mut sim, loses_majorities), Consumers::start(&mut sim));
@@ -241,7 +243,7 @@ impl RaftRun<'_> {
             self.splits.on_cluster_changed(&self.sim);
             self.clients.losses.observe(&self.sim.cluster, self.sim.now_us);
         }
-        Ok(())
+        self.sim.violation.take().map_or(Ok(()), Err)
     }
 
     /// Returns whether the event ended an operation.
@@ -256,6 +258,11 @@ impl RaftRun<'_> {
             RaftEvent::Retry(client) => clients.send(sim, client),
             RaftEvent::Scrub(node, family, key) => Faults::scrub(sim, node, family, key),
             _ if !sim.is_fault_phase => {}
+            RaftEvent::SwitchStream(_) | RaftEvent::PlanSplit(..) | RaftEvent::Split(..)
+                if sim.awaits_features() =>
+            {
+                sim.schedule(FEATURE_RETRY_US, SimEvent::Raft(event));
+            }
             RaftEvent::Start(client) => clients.start_next(sim, client),
             RaftEvent::Repeat(index) => clients.repeat(sim, index),
             RaftEvent::Consume(index) => consumers.call(sim, features, index)?,
