@@ -64,6 +64,7 @@ struct Cluster {
     plane: ControlPlane,
     /// The flag that authenticates CLI commands, if they need one.
     token_flag: String,
+    writers: Vec<upgrade::Writer>,
     _network: Network,
 }
 
@@ -79,7 +80,13 @@ impl Cluster {
         plane.call("POST", "/api/v1/namespaces", Some(namespace)).unwrap();
         let machines = (1..=MACHINE_COUNT).map(|index| network.machine(index).clone()).collect();
         let kubelet = Kubelet::register(&plane, machines);
-        Cluster { kubelet, plane, token_flag: String::new(), _network: network }
+        Cluster {
+            kubelet,
+            plane,
+            token_flag: String::new(),
+            writers: Vec::new(),
+            _network: network,
+        }
     }
 
     /// Installs or upgrades the release.

@@ -3,7 +3,8 @@
 #
 # The updater evicts an outdated pod only after all other pods have been ready for minReadySeconds.
 # The API server checks the disruption budget again at that moment. The updater keeps no state, so
-# it can restart at any time, and 2 of them can run at once.
+# it can restart at any time, and 2 of them can run at once. It never finalizes an upgrade, because
+# that ends the way back.
 #
 # It must run in the image of every release, which has bash, curl and awk but no JSON parser. The
 # API server's pretty output has one field per line, and the indentation identifies the field.
@@ -116,7 +117,7 @@ roll_out() {
         if [[ $step != "$previous" ]]; then
             previous=$step since=$SECONDS
             case $verb in
-                idle) echo "all pods are updated and ready" ;;
+                idle) echo "all pods are updated and ready${NEXT_STEPS:+$'\n'}${NEXT_STEPS-}" ;;
                 wait) echo "waiting ${step#wait }" ;;
                 evict) echo "$name is next, if the others stay ready for $min_ready_seconds s" ;;
                 *) echo "cannot read the StatefulSet or its pods, retrying" ;;

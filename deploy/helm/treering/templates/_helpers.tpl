@@ -146,3 +146,34 @@ httpGet:
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{/* A shell command that sets TOKEN, followed by a newline. Empty if commands need no token. */}}
+{{- define "treering.setToken" }}
+{{- $secret := printf "%s-tokens" (include "treering.name" .) }}
+{{- if .Values.tokens.secretName -}}
+{{ "  " }}TOKEN=... # an admin token from the secret {{ .Values.tokens.secretName }}
+{{ else if include "treering.tokenFlag" . -}}
+{{ "  " }}TOKEN=$(kubectl --namespace {{ .Release.Namespace }} get secret {{ $secret }} \
+    --output 'jsonpath={.data.admin-token}' | base64 --decode)
+{{ end }}
+{{- end }}
+
+{{- define "treering.tokenFlag" }}
+{{- if and .Values.tokens.enabled (not .Values.insecure) }} --token "$TOKEN"{{ end }}
+{{- end }}
+
+{{/* The operator's steps after a rollout, for the notes and the updater's log. `kubectl logs` with
+a selector prints only the last 10 lines. */}}
+{{- define "treering.upgradeSteps" -}}
+{{- $namespace := printf "--namespace %s" .Release.Namespace }}
+{{- $pod := printf "%s-0" (include "treering.name" .) }}
+{{- $setToken := include "treering.setToken" . }}
+{{- $token := include "treering.tokenFlag" . -}}
+An upgrade to a new release of Treering is complete once you finalize it, which cannot be undone:
+{{ $setToken }}  kubectl {{ $namespace }} exec {{ $pod }} -- treering upgrade status{{ $token }}
+  kubectl {{ $namespace }} exec -it {{ $pod }} -- treering upgrade finalize{{ $token }}
+Until then, you can return to a revision of 0.3.0 or later, with its secrets and replica count:
+  helm {{ $namespace }} history {{ .Release.Name }}
+  helm {{ $namespace }} rollback {{ .Release.Name }} REVISION --wait
+If either has changed since that revision, run `helm upgrade` with the old image.tag instead.
+{{- end }}

@@ -58,6 +58,11 @@ containers:
       - {name: STATEFUL_SET, value: {{ include "treering.name" . | quote }}}
       - name: SELECTOR
         value: app.kubernetes.io/name=treering,app.kubernetes.io/instance={{ .Release.Name }}
+      {{- if .Release.IsUpgrade }}
+      - name: NEXT_STEPS
+        value: |-
+          {{- include "treering.upgradeSteps" . | nindent 10 }}
+      {{- end }}
     resources:
       requests: {cpu: 20m, memory: 32Mi}
       limits: {cpu: 500m, memory: 128Mi}

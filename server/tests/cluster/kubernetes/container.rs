@@ -2,6 +2,7 @@
 //!
 //! It gets the pod's command, environment, user and volumes, in a root directory that it cannot
 //! write to and in the network namespace of its machine. The host's `/usr` replaces the image.
+//! The tag of the image selects the `treering` program.
 
 use super::control_plane::{API_PORT, ControlPlane, in_namespace, outcome, print_tail};
 use super::{items, text};
@@ -11,7 +12,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tempfile::TempDir;
 
@@ -25,6 +26,15 @@ mount --bind /dev/null "$root/dev/null"
 mount -t proc proc "$root/proc"
 [ -z "$volume" ] || mount --bind "$volume" "$root$volume_path"
 exec chroot --userspec="$user" "$root" "$@""#;
+
+/// The image that holds [`released_program`]. All others hold the program of this build.
+pub(super) const RELEASED_IMAGE: &str = "treering:0.3.0";
+
+/// Returns the `treering` of release 0.3.0, if `RELEASED_PROGRAM` names it.
+pub(super) fn released_program() -> Option<PathBuf> {
+    let path = std::env::var_os("RELEASED_PROGRAM")?;
+    Some(fs::canonicalize(path).expect("RELEASED_PROGRAM must name a file"))
+}
 
 pub(super) struct Container {
     pub(super) name: String,
@@ -107,6 +117,11 @@ impl Container {
         }
     }
 
+    /// Returns the directory of the claimed volume, which outlives the container.
+    pub(super) fn volume(&self) -> PathBuf {
+        PathBuf::from(&self.volume[0])
+    }
+
     pub(super) fn set_hosts(&self, hosts: &str) {
         let [new, path] = ["etc/hosts.new", "etc/hosts"].map(|name| self.root.path().join(name));
         fs::write(&new, hosts).unwrap();
@@ -114,9 +129,11 @@ impl Container {
     }
 
     fn command<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
+        let is_released = self.spec["image"] == RELEASED_IMAGE;
+        let program = if is_released { released_program().unwrap() } else { PROGRAM.into() };
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.machine.namespace, "unshare", "--mount"]);
-        command.args(["sh", "-c", ENTER_SCRIPT, "sh"]).arg(self.root.path()).arg(PROGRAM);
+        command.args(["sh", "-c", ENTER_SCRIPT, "sh"]).arg(self.root.path()).arg(program);
         command.args(&self.volume).arg(&self.user).args(arguments).stdin(Stdio::null());
         command.env_clear().env("PATH", "/opt:/usr/sbin:/usr/bin");
         command.envs(self.environment.iter().cloned());

@@ -1,16 +1,18 @@
-//! Tests that upgrades keep a majority of the nodes running, and that a reinstallation keeps the
-//! credentials.
+//! Tests that upgrades and rollbacks keep a majority of the nodes running, and that a
+//! reinstallation keeps the credentials.
 
+use super::container::{RELEASED_IMAGE, released_program};
 use super::control_plane::{NAMESPACE, outcome};
 use super::kubelet::is_ready;
 use super::{BASE_VALUES, Cluster, containing, text};
 use serde_json::Value;
 use std::collections::HashMap;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The commit of release 0.2.0.
-const RELEASE: &str = "210786d5";
+const COMMIT_0_2_0: &str = "210786d5";
+const COMMIT_0_3_0: &str = "22ee50a2";
 const MIN_READY: Duration = Duration::from_secs(10);
 /// Longer than the updater needs to evict a pod, if it wrongly decides to.
 const OBSERVATION: Duration = Duration::from_secs(20);
@@ -64,6 +66,7 @@ impl Upgrade {
                 assert!(has_caught_up, "{name} was deleted too soon after {other} became ready");
             }
         }
+        cluster.write_through(&pods);
         pods
     }
 
@@ -120,6 +123,31 @@ impl Drop for Upgrade {
     }
 }
 
+/// Writes to a keyspace while Helm runs.
+pub(super) struct Writer {
+    keyspace: &'static str,
+    attempt_count: usize,
+    /// The keys of the acknowledged writes, each with whether a pod was down at the time.
+    acknowledged: Vec<(usize, bool)>,
+}
+
+impl Writer {
+    fn new(keyspace: &'static str) -> Writer {
+        Writer { keyspace, attempt_count: 0, acknowledged: Vec::new() }
+    }
+}
+
+fn is_released(pod: &Value) -> bool {
+    pod["spec"]["containers"][0]["image"] == RELEASED_IMAGE
+}
+
+/// Returns the checksum and the path of each file below `directory`.
+fn checksums(directory: &Path) -> String {
+    let script = "find . -type f -exec sha256sum {} + | sort";
+    outcome(Command::new("sh").args(["-c", script]).current_dir(directory).output().unwrap())
+        .unwrap()
+}
+
 /// Returns the UID and the name of each ready pod.
 fn ready_pods(pods: &[Value]) -> impl Iterator<Item = (String, String)> {
     let field = |pod: &Value, name: &str| text(&pod["metadata"][name]).to_owned();
@@ -133,11 +161,11 @@ impl Cluster {
         Upgrade::start(self, &format!("{BASE_VALUES} {values}")).finish(self);
     }
 
-    fn install_released_chart(&self) {
+    fn install_released_chart(&self, commit: &str) {
         let archive = self.plane.path("released.tar");
         let mut git = Command::new("git");
         git.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        git.args(["archive", RELEASE, "deploy/helm/treering", "--output"]).arg(archive);
+        git.args(["archive", commit, "deploy/helm/treering", "--output"]).arg(archive);
         outcome(git.output().unwrap()).unwrap();
         self.plane.run("tar --extract --file released.tar").unwrap();
         let install = format!("helm install treering ./deploy/helm/treering {BASE_VALUES}");
@@ -159,6 +187,60 @@ impl Cluster {
         });
     }
 
+    /// Lets each writer write a key. The ready pods take turns as the coordinator.
+    fn write_through(&mut self, pods: &[Value]) {
+        let names: Vec<String> = ready_pods(pods).map(|(_, name)| name).collect();
+        for Writer { keyspace, attempt_count: key, acknowledged } in &mut self.writers {
+            *key += 1;
+            let put =
+                format!("treering put --keyspace {keyspace} {key} <{key}> {}", self.token_flag);
+            match self.kubelet.container(&names[*key % names.len()]).and_then(|it| it.exec(&put)) {
+                Ok(_) => acknowledged.push((*key, names.len() < 3)),
+                Err(error) => println!("a write to {keyspace} has failed: {error}"),
+            }
+        }
+    }
+
+    /// Checks that every acknowledged write is readable, and that some had to do without a pod.
+    fn expect_writes(&mut self) {
+        for index in 0..self.writers.len() {
+            let scan = format!("scan --keyspace {}", self.writers[index].keyspace);
+            let entries =
+                self.run_until("the writes are readable", |cluster, _| cluster.cli(&scan));
+            let Writer { keyspace, attempt_count, acknowledged } = &self.writers[index];
+            println!("{keyspace}: {} of {attempt_count} writes succeeded", acknowledged.len());
+            assert!(acknowledged.iter().any(|(_, was_degraded)| *was_degraded));
+            for (key, _) in acknowledged {
+                assert!(entries.contains(&format!("<{key}>\n")), "{keyspace} has lost key {key}");
+            }
+        }
+    }
+
+    /// Runs `helm` to return to release 0.3.0, and checks the rollout and the data.
+    #[track_caller]
+    fn go_back(&mut self, arguments: &str) {
+        Upgrade::spawn(self, arguments).finish(self);
+        self.expect_size(3);
+        for pod in ["treering-0", "treering-1", "treering-2"] {
+            let container = self.kubelet.container(pod).unwrap();
+            assert_eq!(container.exec("treering --version").unwrap(), "treering 0.3.0\n");
+            assert_eq!(container.restart_count, 0, "{}", container.log());
+        }
+        self.expect_writes();
+    }
+
+    /// Runs the `treering upgrade ACTION` that `advice` recommends, with further `flags`. A shell
+    /// sets the token as advised, and expands the arguments of `kubectl exec`.
+    fn follow(&self, advice: &str, action: &str, flags: &str) -> Result<Value, String> {
+        let advice = advice.replace("\\\n", "");
+        let line = |part: &str| advice.lines().find(|it| it.contains(part)).expect(&advice);
+        let (kubectl, command) = line(&format!("upgrade {action}")).split_once(" -- ").unwrap();
+        let script = format!("{}\necho {command} {flags} --json", line("TOKEN="));
+        let command = outcome(self.plane.command("sh -c").arg(script).output().unwrap())?;
+        let output = self.kubelet.container(kubectl.rsplit(' ').next().unwrap())?.exec(&command)?;
+        Ok(serde_json::from_str(&output).unwrap())
+    }
+
     fn credentials(&self) -> [Value; 2] {
         ["tls", "tokens"].map(|it| self.plane.get(&format!("secrets/treering-{it}"))["data"].take())
     }
@@ -168,7 +250,7 @@ impl Cluster {
 #[ignore = "long; needs root and the Kubernetes programs"]
 fn released_chart_upgrades_while_a_pod_is_down_and_reinstalls_with_its_credentials() {
     let mut cluster = Cluster::start();
-    cluster.install_released_chart();
+    cluster.install_released_chart(COMMIT_0_2_0);
     cluster.use_generated_token();
     cluster.expect_size(3);
     cluster.write_keys();
@@ -235,4 +317,75 @@ fn broken_revision_stops_at_one_pod_and_can_be_repaired() {
     cluster.break_last_pod(3);
     cluster.upgrade("");
     cluster.expect_size(3);
+}
+
+#[test]
+#[ignore = "long; needs root, the Kubernetes programs and RELEASED_PROGRAM"]
+fn rollback_works_until_finalizing_and_then_stops_at_one_pod() {
+    if released_program().is_none() {
+        let message = format!("set RELEASED_PROGRAM to the `treering` of commit {COMMIT_0_3_0}");
+        assert!(std::env::var_os("CI").is_none(), "{message}");
+        return println!("skipped: {message}");
+    }
+    let mut cluster = Cluster::start();
+    cluster.install_released_chart(COMMIT_0_3_0);
+    cluster.use_generated_token();
+    let ids = |nodes: Vec<Value>| Vec::from_iter(nodes.iter().map(|node| node["id"].clone()));
+    let (node_ids, credentials) = (ids(cluster.expect_size(3)), cluster.credentials());
+    cluster.cli("keyspace create locks --engine raft").unwrap();
+    cluster.writers = vec![Writer::new("default"), Writer::new("locks")];
+
+    let rollback = "rollback treering 1";
+    let old_image = "upgrade treering ./chart --reuse-values --set image.tag=0.3.0";
+    for way_back in [old_image, rollback] {
+        let mut upgrade = Upgrade::start(&mut cluster, BASE_VALUES);
+        upgrade.run_until(&mut cluster, "an upgraded pod is ready", |_, pods| {
+            pods.iter().any(|pod| is_ready(pod) && !is_released(pod))
+        });
+        drop(upgrade);
+        cluster.go_back(way_back);
+    }
+
+    cluster.upgrade("");
+    let log = cluster.kubelet.updater_log();
+    containing(log.clone(), "rollback treering REVISION").unwrap();
+    let status = super::eventually("the status is known", || cluster.follow(&log, "status", ""));
+    assert_eq!(status["cluster_version"], 3, "{status}");
+    cluster.go_back(rollback);
+
+    cluster.upgrade("");
+    let notes = cluster.plane.run("helm get notes treering").unwrap();
+    let status = super::eventually("the upgrade is finalized", || {
+        cluster.follow(&notes, "finalize", "--yes")
+    });
+    assert_eq!(status["is_finalized"], true, "{status}");
+
+    let release = cluster.plane.run("helm status treering --output json").unwrap();
+    let finalized = serde_json::from_str::<Value>(&release).unwrap()["version"].take();
+
+    // Release 0.3.0 can no longer open the data, and must leave it as it is.
+    let shows_cause = |cluster: &Cluster, _: &[Value]| {
+        containing(cluster.kubelet.container("treering-2")?.log(), "has format version 4")
+    };
+    let volume = cluster.kubelet.container("treering-2").unwrap().volume();
+    let mut late = Upgrade::spawn(&mut cluster, rollback);
+    late.run_until(&mut cluster, "the last pod has stopped", |cluster, _| {
+        cluster.kubelet.container("treering-2").is_err()
+    });
+    let files = checksums(&volume);
+    late.expect_pause(&mut cluster, "treering-2");
+    let pods = late.poll(&mut cluster);
+    assert_eq!(Vec::from_iter(pods.iter().map(is_released)), [false, false, true]);
+    shows_cause(&cluster, &pods).unwrap();
+    assert_eq!(checksums(&volume), files);
+    cluster.expect_writes();
+    // An interrupted rollback stays pending, so Helm accepts only another rollback.
+    drop(late);
+    Upgrade::spawn(&mut cluster, &format!("rollback treering {finalized}")).finish(&mut cluster);
+
+    cluster.plane.run(&format!("helm {rollback}")).unwrap();
+    cluster.run_until("the last pod fails again", shows_cause);
+    cluster.upgrade("");
+    assert_eq!((ids(cluster.expect_size(3)), cluster.credentials()), (node_ids, credentials));
+    cluster.expect_writes();
 }
