@@ -13,7 +13,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout, timeout_at};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -157,7 +157,7 @@ impl Collector {
     /// Polls every node that is neither marked as down nor still being polled.
     fn start_polls(&mut self) {
         while let Some(finished) = self.polls.try_join_next() {
-            self.accept(finished.ok());
+            self.accept(finished);
         }
         if self.traffic.last_slot().is_some_and(|slot| slot > self.current_slot() + 2) {
             // The cluster time has stepped back, and the nodes have restarted their histories.
@@ -178,7 +178,7 @@ impl Collector {
                 let reporter = Arc::clone(&self.reporter);
                 self.polls.spawn(async move {
                     let report = timeout(POLL_TIMEOUT, reporter.describe(after_slot)).await;
-                    (id, report.ok().flatten())
+                    (id, report.ok())
                 });
                 peer.is_polling = true;
                 continue;
@@ -206,12 +206,16 @@ impl Collector {
     async fn finish_polls(&mut self, deadline: Duration) {
         let deadline = self.reporter.host.clock.at(deadline);
         while let Ok(Some(finished)) = timeout_at(deadline, self.polls.join_next()).await {
-            self.accept(finished.ok());
+            self.accept(finished);
         }
     }
 
-    /// `finished` is `None` if the task was cancelled, which happens only at shutdown.
-    fn accept(&mut self, finished: Option<(NodeId, Option<NodeReport>)>) {
+    fn accept(&mut self, finished: Result<(NodeId, Option<NodeReport>), JoinError>) {
+        let finished = match finished {
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // A poll is cancelled only at shutdown.
+            finished => finished.ok(),
+        };
         let current_slot = self.current_slot();
         if let Some((id, report)) = finished
             && let Some(peer) = self.peers.get_mut(&id)

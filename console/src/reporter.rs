@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
+use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::base::wire::peer::storage_report::Level;
 use treering_dataplane::base::wire::peer::telemetry_server::Telemetry;
 use treering_dataplane::base::wire::peer::{NodeReport, ReportRequest, StorageReport};
@@ -57,21 +58,20 @@ impl Reporter {
         }
     }
 
-    /// Returns this node's report, with the traffic after `after_slot`. Returns `None` if the node
-    /// is shutting down.
-    pub(crate) async fn describe(&self, after_slot: u64) -> Option<NodeReport> {
+    /// Returns this node's report, with the traffic after `after_slot`.
+    pub(crate) async fn describe(&self, after_slot: u64) -> NodeReport {
         let mut cache = Arc::clone(&self.cache).lock_owned().await;
         if cache.1 <= self.host.clock.elapsed() {
             let host = Arc::clone(&self.host);
             // The statistics can block on a manifest write. The task owns the lock, so that callers
             // that time out cannot pile up further tasks.
-            let refreshing = tokio::task::spawn_blocking(move || {
+            let refreshing = run_blocking(move || {
                 *cache = (new_report(&host), host.clock.elapsed() + REPORT_LIFETIME);
                 cache
             });
-            cache = refreshing.await.ok()?;
+            cache = refreshing.await;
         }
-        Some(NodeReport { traffic: self.traffic.lock().after(after_slot), ..cache.0.clone() })
+        NodeReport { traffic: self.traffic.lock().after(after_slot), ..cache.0.clone() }
     }
 }
 
@@ -117,7 +117,6 @@ impl Telemetry for Reporter {
         &self,
         request: Request<ReportRequest>,
     ) -> Result<Response<NodeReport>, Status> {
-        let report = self.describe(request.get_ref().after_slot).await;
-        report.map(Response::new).ok_or_else(|| Status::unavailable("the node is shutting down"))
+        Ok(Response::new(self.describe(request.get_ref().after_slot).await))
     }
 }

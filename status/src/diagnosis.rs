@@ -424,7 +424,7 @@ fn outdated_binaries(status: &StatusResponse) -> Option<Problem> {
     Some(Problem {
         severity: Severity::Warning,
         title: title(outdated(), "runs too old a release", "run too old a release"),
-        effects: vec!["The upgrade is finalized, so the others reject its messages.".to_owned()],
+        effects: vec!["It lacks the cluster version, and cannot take part.".to_owned()],
         reports: Vec::new(),
         remedies: vec![remedy(purpose, RESTART_COMMAND)],
     })

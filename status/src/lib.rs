@@ -11,10 +11,12 @@
 //! | [`diagnosis`] | Derives the problems of a cluster, and their remedies. |
 //! | [`hot_spots`], [`tablets`] | Sum the hot keys and tablets; interpret splits. |
 //! | [`upgrade`] | Describes an unfinished upgrade. |
+//! | [`compat`] | Reads versions from the status of an earlier release. |
 
 #![allow(missing_docs, reason = "many items are public only for treering-server")]
 
 pub mod availability;
+pub mod compat;
 pub mod diagnosis;
 pub mod duration;
 pub mod health;

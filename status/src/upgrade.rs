@@ -1,34 +1,25 @@
 //! Describes the progress of a rolling upgrade. It is not a fault, however long it takes.
 
+use crate::compat::{cluster_version, supported_version};
 use treering_client::proto::{NodeStatus, StatusResponse};
-
-/// The first cluster version whose nodes report the one that they support.
-const REPORTING_VERSION: u32 = 4;
 
 /// Describes an upgrade that has begun and is not finalized.
 pub fn describe(status: &StatusResponse) -> Option<String> {
-    let newest = status.nodes.iter().map(|node| node.supported_version).max()?;
-    let progress = match status.nodes.iter().filter(|it| it.supported_version == newest).count() {
-        _ if newest == 0 && has_mixed_releases(status) => "The nodes run different releases".into(),
-        _ if newest <= status.cluster_version => return None,
+    let versions = || status.nodes.iter().filter_map(supported_version);
+    let newest = versions().max()?;
+    // A cluster of an earlier release may store a lower version than its nodes support.
+    let has_begun = status.cluster_version > 0 || versions().any(|it| it < newest);
+    let progress = match versions().filter(|it| *it == newest).count() {
+        _ if !has_begun || newest <= cluster_version(status) => return None,
         count if count == status.nodes.len() => "All nodes are upgraded".to_owned(),
         count => format!("{count} of {} nodes are up and upgraded", status.nodes.len()),
     };
     Some(format!("{progress}, and the upgrade is not finalized. See `treering upgrade status`."))
 }
 
-/// A responding node of 0.3.0 or earlier passes on only the names of the releases.
-fn has_mixed_releases(status: &StatusResponse) -> bool {
-    let mut releases = status.nodes.iter().map(|node| &node.version).filter(|it| !it.is_empty());
-    releases.next().is_some_and(|first| releases.any(|other| other != first))
-}
-
-/// Returns whether `node` runs a release that lacks the cluster version, so that its peers reject
-/// its messages.
+/// Returns whether `node` runs a release that lacks the cluster version.
 pub(crate) fn is_too_old(status: &StatusResponse, node: &NodeStatus) -> bool {
-    status.cluster_version >= REPORTING_VERSION
-        && !node.version.is_empty()
-        && node.supported_version < status.cluster_version
+    supported_version(node).is_some_and(|it| it < status.cluster_version)
 }
 
 #[cfg(test)]
@@ -49,7 +40,7 @@ mod tests {
         let (old, new, down) = (("0.3.0", 0), ("0.4.0", 4), ("", 0));
         for (version, nodes, start) in [
             (0, [old, down], ""),
-            (0, [old, ("0.4.0", 0)], "The nodes run different releases"),
+            (0, [old, ("0.4.0", 0)], "1 of 2"),
             (3, [old, new], "1 of 2"),
             (3, [new, new], "All nodes"),
             (4, [new, down], ""),

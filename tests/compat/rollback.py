@@ -13,19 +13,24 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 import raft_features
 import splits
 from cluster import CheckError, Cluster, expect
 from history import RELEASES, REPOSITORY, build_server, export_release
 from orders import Orders
 from rolling_upgrade import check_the_checker, import_rows, report, verify
-from workload import Client, Workload
+from workload import CHANNEL_OPTIONS, Client, Workload
 
 import launcher
 from launcher import Node, wait_until
 
 RELEASE = list(RELEASES)[-1]
 PLANTED_BUG = "version-stored-early"
+FINALIZE_METHOD = "/treering.v1.UpgradeAdmin/FinalizeUpgrade"
+# Field 1, the cluster version, is 4.
+FINALIZE_REQUEST = b"\x08\x04"
 # Longer than a restart, so that only the intended node is rebuilt.
 REBUILD_AFTER = "40s"
 
@@ -92,6 +97,13 @@ class Trial:
             result = self.cluster.run(node, "upgrade", "finalize", "--yes", program=self.new)
             if not result.returncode or cause not in result.stderr:
                 raise CheckError(f"finalize through node {node.id}: {result.stderr}")
+            if node.program == self.new:
+                # The command has checked the nodes itself, so this tests the server's check.
+                with grpc.insecure_channel(node.address, CHANNEL_OPTIONS) as channel:
+                    finalize: Any = channel.unary_unary(FINALIZE_METHOD)
+                    refusal = finalize.future(FINALIZE_REQUEST).exception()
+                if not refusal or cause not in refusal.details():
+                    raise CheckError(f"node {node.id} did not refuse to finalize: {refusal}")
 
     def try_canary(self) -> None:
         self.load.advance()
@@ -129,10 +141,13 @@ class Trial:
         for source in ("cluster-backup", "node-backup"):
             self.run(self.old, f"restore {directory / source} --verify")
         self.run(self.old, f"restore {directory / 'cluster-backup'} -k raft --as copy")
-        for (keyspace, key), value in snapshot.items():
-            # Only these keys have not changed since the backup began.
-            if keyspace == "raft" and self.load.expected[keyspace, key] == value and value:
-                expect(f"the copy of {key!r}", self.load.client.read(("copy", key)), [value])
+        # Only these keys have not changed since the backup began.
+        kept = [it for it in snapshot.items() if it[1] and self.load.expected[it[0]] == it[1]]
+        kept = [it for it in kept if it[0][0] == "raft"]
+        if len(kept) < 10:
+            raise CheckError(f"only {len(kept)} keys of the backup can be compared")
+        for (_, key), value in kept:
+            expect(f"the copy of {key!r}", self.load.client.read(("copy", key)), [value])
         self.run(self.old, "keyspace drop copy")
 
     def check_release_is_refused(self) -> None:

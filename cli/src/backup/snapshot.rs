@@ -51,10 +51,11 @@ impl RaftBackup<'_, '_> {
         if skips_snapshot {
             return self.end_hold(Snapshot::Skipped).await;
         }
-        if !self.copier.connection.status.has_extended_raft {
+        if !treering_status::compat::has_snapshots(&self.copier.connection.status) {
             output::print_stderr(
                 "warning: a snapshot requires every node to run a version later than 0.2.0, so the \
-                 backup may hold a part of a transaction that runs meanwhile",
+                 backup may hold a part of a transaction that runs meanwhile; see \
+                 `treering upgrade status`",
             );
             return self.end_hold(Snapshot::Skipped).await;
         }

@@ -76,7 +76,7 @@ pub fn planted(bug: Bug) -> bool {
 }
 
 /// Returns true if `TREERING_PANIC_ON_ERROR` names `task`, which must then panic when it reports a
-/// recoverable error. This lets tests fail a task of a real node. Only debug builds read it.
+/// recoverable error. This lets tests fail a task of a real node. It needs `--cfg planted`.
 pub(crate) fn panics_on_error(task: &str) -> bool {
-    cfg!(debug_assertions) && std::env::var("TREERING_PANIC_ON_ERROR").is_ok_and(|it| it == task)
+    cfg!(planted) && std::env::var("TREERING_PANIC_ON_ERROR").is_ok_and(|it| it == task)
 }

@@ -5,6 +5,9 @@
 //! for [`Supervisor::failure`] and shuts down, and a new process recovers from the disk.
 //!
 //! An error that a task retries is not a failure. The task passes it to [`report_error`].
+//!
+//! Work that depends only on replicated data would panic on every node, and again after a restart.
+//! A task catches such a panic, and passes it to [`report_panic`], which degrades the node instead.
 
 use crate::base::planted;
 use futures_util::future::BoxFuture;
@@ -33,6 +36,17 @@ tokio::task_local! {
 pub fn report_error(error: impl Display) {
     // Released programs can call the code of a task without a supervisor.
     let _ = CURRENT.try_with(|(supervisor, name)| supervisor.report_error(name, error));
+}
+
+/// Like [`report_error`], for a panic that the calling task has caught.
+pub fn report_panic(cause: impl Display) {
+    let _ = CURRENT.try_with(|(supervisor, name)| supervisor.report_panic(name, cause));
+}
+
+/// Runs a pure function on a blocking thread. Reports a panic, and then returns `None`.
+pub async fn run_pure<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| error.is_panic().then(|| report_panic(error))).ok()
 }
 
 /// The status of the tasks with one name.
@@ -79,6 +93,8 @@ struct Shared {
     registry: Mutex<Registry>,
     /// The first failure. Later ones are often its consequences.
     failure: watch::Sender<Option<Failure>>,
+    /// The task that has last caught a panic.
+    caught_panic: watch::Sender<&'static str>,
     /// The tasks that the start of the shutdown cancels, and those that its end cancels.
     serving: Mutex<JoinSet<()>>,
     lasting: Mutex<JoinSet<()>>,
@@ -177,6 +193,17 @@ impl Supervisor {
         assert!(!planted::panics_on_error(name), "planted panic");
         let error = error.to_string();
         self.0.registry.lock().statuses.entry(name).or_default().record(&error);
+    }
+
+    /// Records a panic that the task `name` has caught.
+    pub fn report_panic(&self, name: &'static str, cause: impl Display) {
+        self.report_error(name, cause);
+        self.0.caught_panic.send_replace(name);
+    }
+
+    /// Returns a receiver that gets the name of the task for each caught panic.
+    pub fn watch_caught_panics(&self) -> watch::Receiver<&'static str> {
+        self.0.caught_panic.subscribe()
     }
 
     /// Returns the status for each name.
@@ -331,6 +358,19 @@ mod tests {
         assert_eq!(status.error_count, 2);
         assert_eq!(status.last_error, Some("é".repeat(ERROR_CHARACTER_COUNT_MAX)));
         assert_eq!(supervisor.first_failure(), None);
+    }
+
+    #[tokio::test]
+    async fn panic_of_pure_work_is_announced_and_fails_no_task() {
+        let supervisor = Supervisor::default();
+        let mut panics = supervisor.watch_caught_panics();
+        supervisor.spawn_finite("task", async {
+            assert_eq!(run_pure(|| 7).await, Some(7));
+            assert_eq!(run_pure::<()>(|| panic!("oak")).await, None);
+        });
+        panics.changed().await.unwrap();
+        wait_for_state(&supervisor, "task", "stopped").await;
+        assert_eq!((*panics.borrow(), supervisor.statuses()["task"].error_count), ("task", 1));
     }
 
     #[tokio::test]

@@ -51,6 +51,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Records an error of the maintenance, which retries the work.
     fn report_error(&self, _error: &str) {}
+
+    /// Records a panic of the maintenance, which restarts the work.
+    fn report_panic(&self, _cause: &str) {}
 }
 
 /// A permission level in a keyspace. Each includes those before it.

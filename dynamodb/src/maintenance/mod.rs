@@ -53,7 +53,7 @@ pub(crate) async fn run(stores: &Stores) -> Infallible {
             // The next round restarts the task. One table must not stop every node in turn.
             if let Some(error) = ended.err().filter(JoinError::is_panic) {
                 tracing::error!(%error, "the maintenance of a keyspace has failed, and restarts");
-                stores.host.report_error(&error.to_string());
+                stores.host.report_panic(&error.to_string());
             }
         }
         tokio::time::sleep(Duration::from_millis(500)).await;

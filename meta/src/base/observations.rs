@@ -35,6 +35,8 @@ pub struct Observations {
     pub reported_round_trips: BTreeMap<NodeId, (u64, Duration)>,
     /// Why this node counts as much slower than its peers, if it does.
     pub slowness: Option<String>,
+    /// The background task that has recently caught a panic, if there is one.
+    pub panicked_task: Option<&'static str>,
     /// The key ranges in which this node has found corruption, and which it has not dropped yet.
     pub corrupt_range_count: u64,
     /// Whether this process has joined in order to replace a corrupt database.

@@ -79,7 +79,7 @@ impl Meta {
         self.change_keyspace(Payload::Feature(command)).await
     }
 
-    /// Raises the cluster version, and waits until every live node has stored it. It is refused
+    /// Raises the cluster version, and waits briefly until the live nodes serve it. It is refused
     /// unless every node responds, and supports `version`.
     pub async fn finalize_upgrade(&self, version: ClusterVersion) -> Result<(), MetaError> {
         if self.state().cluster.version() >= version {

@@ -4,7 +4,7 @@
 use crate::base::observations::Latencies;
 use crate::group::handle::Meta;
 use crate::net::addresses::{from_place, to_place};
-use crate::net::protocol::PROTOCOL;
+use crate::net::protocol::{HANDSHAKE_VERSION, PROTOCOL};
 use crate::state::Address;
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -82,6 +82,7 @@ impl Meta {
             cluster_name: state.name.clone(),
             node: self.node.0,
             protocol: PROTOCOL,
+            version: HANDSHAKE_VERSION.to_owned(),
             epoch: state.cluster.epoch().0,
             stamp: Some(self.fence().stamp()),
             leader: leader.map_or(0, |leader| leader.0),
@@ -170,7 +171,7 @@ impl Meta {
             return;
         }
         let fence = Arc::clone(self.fence());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || fence.marks.save()).await {
+        if let Err(error) = task::run_blocking(move || fence.marks.save()).await {
             // The last durable mark stays valid, and storage faults are reported elsewhere.
             tracing::debug!(%error, "cannot save the progress marks");
             report_error(error);

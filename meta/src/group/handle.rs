@@ -394,6 +394,10 @@ impl Meta {
             let raised = tokio::time::timeout(CHANGE_TIMEOUT, self.leader.raise_if_due()).await;
             if let Err(error) = raised.unwrap_or(Err(MetaError::NoLeader)) {
                 tracing::debug!(%error, "cannot raise the cluster version");
+                // Only the leader can raise it.
+                if self.leading_term().is_some() {
+                    report_error(error);
+                }
             }
         }
     }

@@ -284,6 +284,10 @@ impl Leader {
     /// Appends an entry, unless the cluster lacks its feature, and waits until it is applied.
     async fn write(&self, payload: Payload) -> CommitResult {
         self.check_feature(&payload)?;
+        self.append(payload).await
+    }
+
+    async fn append(&self, payload: Payload) -> CommitResult {
         let response = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
         response.data.into_result().map(|outcome| (outcome, response.log_id.index))
     }

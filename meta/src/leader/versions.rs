@@ -87,7 +87,7 @@ impl Leader {
             return Ok((Outcome::Done, self.applied_index()));
         }
         self.check_raise(version).await?;
-        self.write(Payload::raise(version)).await
+        self.append(Payload::raise(version)).await
     }
 
     /// Checks that every node supports `version`. Any node can do this.

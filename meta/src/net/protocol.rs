@@ -10,6 +10,10 @@ const OFFSET: u32 = 3;
 /// The protocol number that this build reports.
 pub const PROTOCOL: u32 = ClusterVersion::NEWEST.number() + OFFSET;
 
+/// The `version` in a `Hello` response. The releases up to 0.3.0 join only through a member that
+/// reports one near their own, and all of them accept this one. Later releases ignore it.
+pub(crate) const HANDSHAKE_VERSION: &str = "0.2.0";
+
 /// The refusal that 0.3.0 sends for any of its features, and recognizes by its text.
 const V3_REFUSAL: &str = "tablet splits, the archive, DynamoDB tables and change streams require \
     every node to run a version later than 0.2.0, and some are down or older; start or upgrade \

@@ -67,7 +67,12 @@ impl Body<'_> {
             Body::Quorum([1, 24..28, ..] | [5, ..]) => Some(V3),
             Body::Quorum(_) => None,
             Body::Raft(mut rest) => match take_varint(&mut rest).map(|_range| rest)? {
-                [0, ..] | [1, 0..6, ..] => Some(V2),
+                [1, 0, forward @ ..] => {
+                    let mut rest = forward;
+                    let _id_and_timeout = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+                    [V2, V2, V2, V3, V3, V3].get(usize::from(take_u8(&mut rest)?)).copied()
+                }
+                [0, ..] | [1, 1..6, ..] => Some(V2),
                 [1, 6..15, ..] | [2 | 3, ..] => Some(V3),
                 _ => None,
             },

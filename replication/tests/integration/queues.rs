@@ -49,6 +49,8 @@ struct Queue {
     /// The number of the next item to put.
     end: u32,
     work: Rc<Cell<u64>>,
+    /// The nodes whose heartbeats reach node 1 as those of version 0.2.0.
+    older: Vec<u64>,
 }
 
 impl Queue {
@@ -65,7 +67,7 @@ impl Queue {
         settings.retry_ms = 2000;
         let keyspace = mini.create_with(settings);
         mini.advance_time(3 * SECOND_US);
-        Queue { mini, keyspace, is_reverse: false, end: 0, work }
+        Queue { mini, keyspace, is_reverse: false, end: 0, work, older: Vec::new() }
     }
 
     fn count_work(&mut self, node: NodeId) {
@@ -134,6 +136,30 @@ impl Queue {
         queue
     }
 
+    /// Makes node 1 take `nodes` for those of version 0.2.0, from now on and during `time_head`.
+    fn downgrade(&mut self, nodes: &[u64]) {
+        self.older = nodes.to_vec();
+        self.mini.partition(&[1], &[2, 3]);
+        for _ in 0..50 {
+            self.mini.advance_time(10_000);
+            while !self.mini.held.is_empty() {
+                let (from, to, message) = self.mini.held.remove(0);
+                self.deliver(from, to, message);
+            }
+        }
+    }
+
+    fn deliver(&mut self, from: NodeId, to: NodeId, message: bytes::Bytes) {
+        let mut message = message.to_vec();
+        // A heartbeat is variant 0 or 4 of keyspace 0. That version lacks its last bit.
+        if let [_, 0, 0 | 4, .., flags] = &mut message[..]
+            && self.older.contains(&from.0)
+        {
+            *flags &= 127;
+        }
+        self.mini.deliver(from, to, message.into());
+    }
+
     /// Finds that item through node 1, and returns the simulated duration. `is_lost` selects among
     /// the messages between node 1 and its peers, by peer and variant. Heartbeats always arrive.
     fn time_head(&mut self, level: Level, mut is_lost: impl FnMut(u64, u8) -> bool) -> u64 {
@@ -147,7 +173,7 @@ impl Queue {
                 match message[..] {
                     // The epoch, the keyspace, and the tag of postcard.
                     [_, 1..=127, 1, variant, ..] if is_lost(from.max(to).0, variant) => {}
-                    _ => self.mini.deliver(from, to, message),
+                    _ => self.deliver(from, to, message),
                 }
             }
             if let Some(response) = self.mini.take_response(id) {
@@ -359,16 +385,16 @@ fn scans_match_a_model_while_writes_split_the_runs() {
 }
 
 #[test]
-fn scans_do_not_wait_for_replicas_that_ignore_the_messages_of_runs() {
-    let (mut queue, mut ignored_count) = (Queue::with_one_item(), 0);
+fn scans_neither_query_nor_await_replicas_that_lack_runs() {
+    let mut queue = Queue::with_one_item();
+    queue.downgrade(&[2, 3]);
     for _ in 0..3 {
         let duration_us = queue.time_head(Level::Quorum, |_, variant| {
-            ignored_count += u32::from(variant >= PROPOSE_RUN);
-            variant >= PROPOSE_RUN
+            assert!(variant < PROPOSE_RUN);
+            false
         });
         assert_eq!(duration_us, 0);
     }
-    assert!(ignored_count > 0);
 }
 
 #[test]
@@ -385,9 +411,9 @@ fn lost_queries_for_runs_are_retransmitted() {
 #[test]
 fn scan_uses_an_older_replica_instead_of_waiting_for_a_half_alive_one() {
     let mut queue = Queue::with_one_item();
-    let is_ignored = |peer, variant| peer == 2 && variant >= PROPOSE_RUN;
-    queue.time_head(Level::Quorum, is_ignored);
-    let duration_us = queue.time_head(Level::Quorum, |peer, it| peer == 3 || is_ignored(peer, it));
+    queue.downgrade(&[2]);
+    queue.time_head(Level::Quorum, |_, _| false);
+    let duration_us = queue.time_head(Level::Quorum, |peer, _| peer == 3);
     // The read may ask node 3 first, too.
     assert!((1..=2 * HEDGE_US).contains(&duration_us), "{duration_us}");
 }

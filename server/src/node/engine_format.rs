@@ -19,17 +19,22 @@ pub(crate) fn of(version: ClusterVersion) -> FormatVersion {
 
 /// Raises the format of `db` whenever the stored cluster version allows that.
 pub(crate) async fn maintain(meta: Meta, db: Db) {
-    let mut states = meta.watch();
+    // Asking `db` for its format could block on the disk.
+    let (mut states, mut reached) = (meta.watch(), of(ClusterVersion::default()));
     states.mark_changed();
     while states.changed().await.is_ok() {
         let (format, db) = (of(states.borrow_and_update().cluster.version()), db.clone());
-        if format > db.format_version()
-            && let Err(error) = run_blocking(move || db.raise_format_version(format)).await
-        {
-            tracing::warn!(%error, "cannot raise the engine format to {format}; retrying");
-            report_error(error);
-            tokio::time::sleep(RETRY_DELAY).await;
-            states.mark_changed();
+        if format <= reached {
+            continue;
+        }
+        match run_blocking(move || db.raise_format_version(format)).await {
+            Ok(()) => reached = format,
+            Err(error) => {
+                tracing::warn!(%error, "cannot raise the engine format to {format}; retrying");
+                report_error(error);
+                tokio::time::sleep(RETRY_DELAY).await;
+                states.mark_changed();
+            }
         }
     }
 }

@@ -6,8 +6,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
-use treering_dataplane::base::supervisor::report_error;
-use treering_dataplane::base::task::run_blocking;
+use treering_dataplane::base::supervisor::{report_error, run_pure};
 use treering_dataplane::driver::Driver;
 use treering_meta::{Meta, MetaError, Outage};
 use treering_replication::healing::{Outages, Plan};
@@ -37,7 +36,7 @@ pub(crate) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock, delay: O
         if !down.is_empty() || !state.cluster.excluded().is_empty() {
             let observed = outages.clone();
             let planning = move || Plan::new(&state.cluster, &observed, &loads);
-            plan = run_blocking(planning).await;
+            plan = run_pure(planning).await.unwrap_or_default();
         }
         pause = ((clock.elapsed() - now) * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX);
         let describe = |node| {

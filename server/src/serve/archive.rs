@@ -29,7 +29,7 @@ use tokio::task::{LocalSet, spawn_local};
 use treering_archive::cluster::Host;
 use treering_archive::{Worker, coordinate};
 use treering_dataplane::base::poll::poll_until;
-use treering_dataplane::base::supervisor::{Supervisor, report_error};
+use treering_dataplane::base::supervisor::{Supervisor, report_panic};
 use treering_meta::Meta;
 
 const TERM_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -107,7 +107,7 @@ async fn run_coordinators(meta: Meta, host: Arc<dyn Host>, calls: Arc<Calls>) {
         });
         if let Err(error) = coordinator.await {
             tracing::error!(%error, "the archive's coordinator has failed, and restarts");
-            report_error(error);
+            report_panic(error);
             tokio::time::sleep(RESTART_DELAY).await;
         }
     }

@@ -10,9 +10,13 @@ use crate::node::membership::detours::Detours;
 use crate::node::monitoring::events::log_events;
 use crate::node::{engine_format, healer, slowness};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use treering_dataplane::base::clock::Clock;
 use treering_meta::{Meta, MetaState};
+
+const PANIC_VISIBILITY: Duration = Duration::from_secs(60);
 
 /// Spawns the tasks. They start before the node is ready.
 pub(super) fn spawn_for_node(node: &Node) {
@@ -30,6 +34,7 @@ pub(super) fn spawn_for_node(node: &Node) {
     tasks.spawn("slowness", slowness::run(id, meta(), driver(), watchdog.clone(), clock));
     tasks.spawn("healer", healer::run(meta(), driver(), clock, config.scaling.rebuild_after));
     balancer::spawn(tasks, &node.meta, &node.driver, config);
+    tasks.spawn("panics", show_panics(tasks.watch_caught_panics(), meta()));
     tasks.spawn("events", log_events(meta(), Arc::clone(&node.driver), clock));
     tasks.spawn_while_serving("rejoin-files", rejoin_files::maintain(meta(), node.identity, data));
     let db = node.driver.store().db().clone();
@@ -41,6 +46,18 @@ pub(super) fn spawn_for_node(node: &Node) {
 /// if Raft fails or panics, or if the thread exits.
 async fn wait_for_raft_exit(mut states: watch::Receiver<Arc<MetaState>>) {
     while states.changed().await.is_ok() {}
+}
+
+/// Degrades the node until no task has caught a panic for a minute.
+async fn show_panics(mut panics: watch::Receiver<&'static str>, meta: Meta) {
+    loop {
+        let task = match timeout(PANIC_VISIBILITY, panics.changed()).await {
+            Ok(Ok(())) => Some(*panics.borrow_and_update()),
+            Ok(Err(_)) => return,
+            Err(_) => None,
+        };
+        meta.observations().panicked_task = task;
+    }
 }
 
 async fn maintain_marks(meta: Meta) {

@@ -17,6 +17,8 @@ use treering_client::unstable::token_of;
 use treering_client::{Client, Keyspace, Level, Options, Watch};
 
 const KEYSPACE: &str = "trees";
+/// The retry delay of a node that reassigns tablets to its threads, within seconds of a split.
+const RESHARD_RETRY_MS: u32 = 10;
 
 /// A node with a keyspace, and a gRPC client, which never retries.
 struct Fixture {
@@ -26,7 +28,10 @@ struct Fixture {
 
 impl Fixture {
     async fn new(flags: &[&str]) -> Fixture {
-        let node = NodeProcess::start(&["--memory", "256MiB"]);
+        Fixture::on(NodeProcess::start(&["--memory", "256MiB"]), flags).await
+    }
+
+    async fn on(node: NodeProcess, flags: &[&str]) -> Fixture {
         node.cli_ok(&[&["keyspace", "create", KEYSPACE], flags].concat());
         let kv = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         Fixture { node, kv }
@@ -48,7 +53,8 @@ impl Fixture {
         Ok(self.kv.clone().scan(request).await?.into_inner())
     }
 
-    /// Puts each key, in groups where possible. Every write must succeed.
+    /// Puts each key, in groups where possible. Every write must succeed, except that it is
+    /// repeated if the node is resharding.
     async fn write(&self, keys: &[Bytes], operation: u64, age_ms: u32) {
         let put = Mutation { value: Some("x".into()), ..Default::default() };
         let write = |key: &Bytes| WriteRequest {
@@ -56,14 +62,28 @@ impl Fixture {
             mutations: vec![put.clone()],
             ..Default::default()
         };
-        let request = BatchWriteRequest {
+        let mut request = BatchWriteRequest {
             keyspace: KEYSPACE.into(),
             writes: keys.iter().map(write).collect(),
             options: Some(WriteOptions { age_ms, ..write_options(operation) }),
             group: true,
         };
-        for it in self.kv.clone().batch_write(request).await.unwrap().into_inner().outcomes {
-            assert!(matches!(it.outcome, Some(Outcome::Written(_))), "{it:?}");
+        let started_at = std::time::Instant::now();
+        loop {
+            let response = self.kv.clone().batch_write(request.clone()).await.unwrap();
+            let mut outcomes = response.into_inner().outcomes;
+            outcomes.retain(|it| !matches!(it.outcome, Some(Outcome::Written(_))));
+            for it in &outcomes {
+                let is_paused = matches!(&it.outcome, Some(Outcome::Error(error))
+                    if error.retry_after_ms == RESHARD_RETRY_MS);
+                assert!(is_paused && started_at.elapsed().as_secs() < 30, "{it:?}");
+            }
+            if outcomes.is_empty() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(RESHARD_RETRY_MS.into())).await;
+            let age_ms = age_ms + started_at.elapsed().as_millis() as u32;
+            request.options = Some(WriteOptions { age_ms, ..write_options(operation) });
         }
     }
 }
@@ -153,7 +173,9 @@ async fn open_stream_watch_and_session_continue_after_splits() {
 
 #[tokio::test]
 async fn load_for_a_split_tablet_is_divided_and_keeps_its_operation_ids() {
-    let (mut it, keys) = (Fixture::new(&["--tablets", "1"]).await, keys("oak", 100));
+    // With several threads, resharding could reject a part of a load.
+    let node = NodeProcess::start(&["--memory", "256MiB", "--threads", "1"]);
+    let (mut it, keys) = (Fixture::on(node, &["--tablets", "1"]).await, keys("oak", 100));
     it.split("8");
     let row = |key: &Bytes| Row { key: key.clone(), value: "loaded".into(), ..Row::default() };
     let load = |rows| BulkLoadRequest {

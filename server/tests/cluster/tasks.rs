@@ -36,7 +36,7 @@ fn metrics_show_every_task_and_its_last_error() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(debug_assertions), ignore = "only a debug build has the planted panic")]
+#[cfg_attr(not(planted), ignore = "only tests/run builds the planted panic")]
 async fn panic_of_a_task_makes_the_node_unready_and_stops_it() {
     let (tokens, token) = (NamedTempFile::new().unwrap(), run(&["token", "oak"]));
     std::fs::write(&tokens, &token.stdout).unwrap();

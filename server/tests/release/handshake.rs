@@ -1,7 +1,6 @@
-//! A node of every release can join through a node of the working tree.
+//! A node of every release accepts the handshake of the working tree.
 //!
-//! The unit tests of `check_version` cover the other direction, and the rolling upgrade runs both
-//! with the released binaries.
+//! The rolling upgrade joins nodes in both directions, with the released binaries.
 
 use crate::process::{ServerProcess, free_addresses};
 use tonic::client::Grpc;

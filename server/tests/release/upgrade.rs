@@ -4,9 +4,13 @@
 
 use crate::contents::verify_keyspaces;
 use crate::fixture::Fixture;
-use crate::process::{ServerProcess, free_addresses, output, output_with_code, wait_until};
+use crate::process::{
+    ServerProcess, free_addresses, output, output_with_code, program, wait_until,
+};
 use serde_json::{Value, json};
 use std::path::Path;
+use treering_client::proto::FinalizeUpgradeRequest;
+use treering_client::proto::upgrade_admin_client::UpgradeAdminClient;
 use treering_lsm::{Db, FormatVersion, Options};
 
 fn upgrade_status(node: &ServerProcess) -> Value {
@@ -44,6 +48,12 @@ async fn formats_rise_only_after_a_confirmed_finalize_with_all_nodes_up() {
     let refusal = first.command("upgrade finalize --yes").output().unwrap();
     let error = String::from_utf8_lossy(&refusal.stderr);
     assert!(!refusal.status.success() && error.contains("node 3 does not respond"), "{error}");
+    // The command checks the nodes itself, but other callers do not.
+    let mut admin = UpgradeAdminClient::new(first.channel().await);
+    for (cluster_version, cause) in [(4, "node 3 does not"), (3, "no finalizing"), (99, "not 99")] {
+        let refusal = admin.finalize_upgrade(FinalizeUpgradeRequest { cluster_version }).await;
+        assert!(refusal.as_ref().unwrap_err().message().contains(cause), "{refusal:?}");
+    }
 
     let [third] = fixture.start([2]);
     let nodes = [join(&fixture.path().join("joined"), &first), first, second, third];
@@ -84,4 +94,23 @@ fn new_cluster_starts_with_the_newest_formats() {
     let node = ServerProcess::start(directory.path());
     assert_eq!(upgrade_status(&node)["is_finalized"], true);
     await_newest_format(&node);
+}
+
+#[tokio::test]
+async fn finalizing_requires_the_admin_permission() {
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), free_addresses());
+    let token = program("treering").args(["token", "writer"]).output().unwrap();
+    let tokens = directory.path().join("tokens");
+    std::fs::write(&tokens, token.stdout).unwrap();
+    let mut command = ServerProcess::serve_command(&directory.path().join("data"), &addresses);
+    command.arg("--tokens").arg(tokens);
+    let mut node = ServerProcess::spawn(command, &addresses[0]);
+    node.wait_until_serving();
+
+    let secret = String::from_utf8(token.stderr).unwrap();
+    let bearer = format!("Bearer {}", secret.split_whitespace().last().unwrap());
+    let mut request = tonic::Request::new(FinalizeUpgradeRequest { cluster_version: 4 });
+    request.metadata_mut().insert("authorization", bearer.parse().unwrap());
+    let refusal = UpgradeAdminClient::new(node.channel().await).finalize_upgrade(request).await;
+    assert_eq!(refusal.unwrap_err().code(), tonic::Code::PermissionDenied);
 }

@@ -38,6 +38,11 @@ const TIMEOUT_DIVISOR: u64 = 4;
 /// The number of runs that one page proposes.
 const PROPOSAL_COUNT_MAX: usize = 4;
 
+/// Returns whether `peer` understands the messages of runs.
+fn has_runs(cx: &EngineContext<'_>, peer: NodeId) -> bool {
+    cx.peers.supports(peer, Feature::TombstoneRuns) || planted(Bug::OldPeerQueried)
+}
+
 /// A client's request for one page of a partition.
 #[derive(Debug)]
 pub(super) struct PartitionScan {
@@ -111,12 +116,7 @@ impl PartitionScan {
         }
         let counts = |node| self.read.level != Level::LocalQuorum || cx.is_in_same_datacenter(node);
         let replicas = cx.members(tablet_of(cx, &self.remaining.start)).read.iter().copied();
-        let has_runs = |node| {
-            node == cx.node
-                || cx.peers.supports(node, Feature::TombstoneRuns)
-                || planted(Bug::OldPeerQueried)
-        };
-        replicas.filter(|node| counts(*node) && cx.is_reachable(*node) && has_runs(*node)).collect()
+        replicas.filter(|node| counts(*node) && cx.is_reachable(*node)).collect()
     }
 }
 
@@ -154,7 +154,9 @@ impl PendingQuery {
     /// Sends the query to the silent peers, and schedules its retransmission.
     fn send(&mut self, cx: &mut EngineContext<'_>, id: u64, resend_after_us: u64) {
         for node in self.silent_peers(cx) {
-            cx.send(node, &Message::FindRuns { id, query: self.query.clone() }.encode());
+            if has_runs(cx, node) {
+                cx.send(node, &Message::FindRuns { id, query: self.query.clone() }.encode());
+            }
         }
         self.resend_us = read_resend_us(cx, resend_after_us, self.scan.read.timeout_ms);
     }
@@ -252,7 +254,8 @@ impl Skipping {
     }
 
     fn finish_if_done(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<Box<PartitionScan>> {
-        self.pending.get(&id).filter(|it| it.is_done(cx, |node| !self.is_silent(cx, node)))?;
+        let is_awaited = |node| has_runs(cx, node) && !self.is_silent(cx, node);
+        self.pending.get(&id).filter(|it| it.is_done(cx, is_awaited))?;
         let pending = self.pending.remove(&id)?;
         if pending.is_late {
             self.silent.retain(|node, _| cx.cluster.node(*node).is_some());
@@ -311,6 +314,8 @@ impl Skipping {
         for node in scan.replicas(io.cx) {
             if node == io.cx.node {
                 replica.propose_run(io, proposal.clone());
+                continue;
+            } else if !has_runs(io.cx, node) {
                 continue;
             }
             io.cx.send(node, &Message::ProposeRun(proposal.clone()).encode());

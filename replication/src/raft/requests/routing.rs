@@ -144,7 +144,7 @@ impl Pending {
         let timeout_ms = (self.deadline_us.saturating_sub(now_us) / 1000) as u32;
         let request = match &*self.request {
             Request::Feed(it) if !cx.cluster.allows(Feature::ChangeStreams) => {
-                Arc::new(it.poll.clone().into())
+                Arc::new(FeedRequest::of_legacy(it.poll.clone()).into())
             }
             _ => Arc::clone(&self.request),
         };

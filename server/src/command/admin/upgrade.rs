@@ -13,6 +13,7 @@ use treering_client::proto::upgrade_admin_client::UpgradeAdminClient;
 use treering_client::proto::{FinalizeUpgradeRequest, NodeStatus, StatusResponse};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::ClusterVersion;
+use treering_status::compat::{cluster_version, release, supported_version};
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct UpgradeCommand {
@@ -66,30 +67,18 @@ struct Upgrade {
     nodes: Vec<(NodeStatus, Option<ClusterVersion>)>,
 }
 
-/// Returns the newest version that `node` supports. A release up to 0.3.0 neither reports that nor
-/// passes it on, so the name of the release stands in for it.
-fn supported_version(node: &NodeStatus) -> Option<ClusterVersion> {
-    match (node.supported_version, &node.version[..]) {
-        // The binary of 0.2.0 calls itself 0.1.0.
-        (0, "0.1.0") if node.load.is_some() => Some(ClusterVersion::V2),
-        (0, release) => ClusterVersion::all().rfind(|version| version.release() == release),
-        (number, _) => Some(ClusterVersion::nearest(number)),
-    }
-}
-
 impl Upgrade {
     fn of(status: StatusResponse) -> Result<Upgrade> {
-        let newest = status.nodes.iter().map(|node| node.supported_version).max().unwrap_or(0);
+        let newest = status.nodes.iter().filter_map(supported_version).max().unwrap_or(0);
         if newest > ClusterVersion::NEWEST.number() {
             let message = "some nodes run a later release than this command; use their binary";
             return Err(Exit::Failed.with_message(message));
         }
-        let current = match status.cluster_version {
-            0 if status.has_extended_raft => ClusterVersion::V3,
-            number => ClusterVersion::nearest(number),
-        };
-        let nodes = status.nodes.into_iter().map(|node| (supported_version(&node), node));
-        let nodes = Vec::from_iter(nodes.map(|(version, node)| (node, version)));
+        let current = ClusterVersion::nearest(cluster_version(&status));
+        let nodes = Vec::from_iter(status.nodes.into_iter().map(|node| {
+            let version = supported_version(&node).map(ClusterVersion::nearest);
+            (node, version)
+        }));
         // Until a node has been upgraded, the upgrade is to the release of this command.
         let next = nodes.iter().filter_map(|it| it.1).max().filter(|it| !it.is_automatic());
         Ok(Upgrade { current, next: next.unwrap_or(ClusterVersion::NEWEST).max(current), nodes })
@@ -123,7 +112,7 @@ impl Upgrade {
             json!({
                 "id": node.id,
                 "address": node.address,
-                "release": release(node, *version),
+                "release": release(node),
                 "supported_version": version.map(ClusterVersion::number),
             })
         });
@@ -137,11 +126,6 @@ impl Upgrade {
             "nodes": Vec::from_iter(nodes),
         })
     }
-}
-
-fn release(node: &NodeStatus, version: Option<ClusterVersion>) -> Option<&str> {
-    let released = version.filter(|it| it.is_automatic()).map(ClusterVersion::release);
-    released.or(Some(&node.version[..]).filter(|it| !it.is_empty()))
 }
 
 impl fmt::Display for Upgrade {
@@ -158,7 +142,7 @@ impl fmt::Display for Upgrade {
             rows.push([
                 node.id.to_string(),
                 escape(&node.address).to_string(),
-                escape(release(node, *version).unwrap_or("unknown")).to_string(),
+                escape(release(node).unwrap_or("unknown")).to_string(),
                 version.map_or_else(|| "unknown".to_owned(), |it| format!("version {it}")),
                 state.to_owned(),
             ]);

@@ -27,7 +27,7 @@ use treering_status::health::{
     RAFT_LEADERS, describe_certificate, describe_skew, is_skewed,
 };
 use treering_status::size::format_bytes;
-use treering_status::upgrade;
+use treering_status::{compat, upgrade};
 
 /// The maximum number of columns in the diagram of `treering ring`.
 const RING_COLUMN_COUNT_MAX: usize = 64;
@@ -147,7 +147,7 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 12] {
         if_up(format_duration(fold_gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
         load(|load| format!("{:.0}%", f64::from(load.cpu_permille) / 10.0)),
         load(|load| load.requests_per_s.to_string()),
-        if node.version.is_empty() { "-".to_owned() } else { escape(&node.version).to_string() },
+        escape(compat::release(node).unwrap_or("-")).to_string(),
     ]
 }
 

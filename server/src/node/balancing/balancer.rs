@@ -12,8 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
-use treering_dataplane::base::supervisor::{Supervisor, report_error};
-use treering_dataplane::base::task::run_blocking;
+use treering_dataplane::base::supervisor::{Supervisor, report_error, run_pure};
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 use treering_replication::balance::{self, Plan, Schedule};
@@ -87,7 +86,8 @@ impl Balancer {
             });
         let reports: BTreeMap<_, _> = reports.try_collect().await?;
         let epoch = state.cluster.epoch();
-        let plan = run_blocking(move || balance::plan(&state.cluster, &reports)).await;
+        let plan = run_pure(move || balance::plan(&state.cluster, &reports)).await;
+        let plan = plan.ok_or("planning has panicked")?;
         let is_confirmed = schedule.confirm(self.clock.now().steady_us, plan.as_ref());
         let Some(plan) = plan else {
             tracing::debug!("the tablets are balanced; the nodes differ for other reasons");

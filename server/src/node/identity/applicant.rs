@@ -1,7 +1,7 @@
 //! The first start of a node with seeds: it waits until it can join a cluster or bootstrap one.
 
 use super::ids::{Identity, random_id};
-use super::join::{Join, JoinError, check_version};
+use super::join::{Join, JoinError};
 use super::survey::{Reply, Seed, survey};
 use super::{founding, responder};
 use crate::base::text::escape_message;
@@ -156,7 +156,6 @@ impl<'a> Applicant<'a> {
         let has_founders = !self.newcomer.borrow().founders.is_empty();
         let (mut causes, mut descriptions) = (Vec::new(), Vec::new());
         for (seed, socket, member) in members.into_iter().take(MEMBER_COUNT_MAX) {
-            check_version(&seed.name, member)?;
             let channel = self.dialer.dial_socket(&seed.name, socket)?;
             let (cluster, settings) = (member.cluster, self.settings);
             let join = Join { channel, cluster, ticket, settings, address };

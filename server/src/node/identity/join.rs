@@ -3,14 +3,12 @@
 use super::ids::Identity;
 use crate::settings::Settings;
 use bytes::Bytes;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
-use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::peer::ProposeRequest;
 use treering_dataplane::base::wire::peer::peer_client::PeerClient;
-use treering_dataplane::base::wire::peer::{HelloResponse, ProposeRequest};
 use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_dataplane::net::hello::describe_failure;
 use treering_dataplane::net::status::fetch_status;
@@ -19,12 +17,6 @@ use treering_replication::base::ids::NodeId;
 
 /// It exceeds the time for which a member tries to commit a change.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The major and minor handshake versions of the members through which this node joins.
-///
-/// The binaries of 0.1.0 and 0.2.0 both report 0.1, and this one reports 0.2. A later release can
-/// report 0.3 to exclude those two and still admit this one.
-const HANDSHAKE_VERSIONS: RangeInclusive<(u64, u64)> = (0, 1)..=(0, 3);
 
 /// The reason why a join did not succeed.
 pub(super) enum JoinError {
@@ -47,7 +39,7 @@ pub(super) struct Join<'a> {
 
 impl Join<'_> {
     /// Proposes the join. Repeating it with the same ticket returns the same identity.
-    pub(super) async fn send(&self) -> std::result::Result<Identity, JoinError> {
+    pub(super) async fn send(&self) -> Result<Identity, JoinError> {
         self.send_with(self.settings).await
     }
 
@@ -55,7 +47,7 @@ impl Join<'_> {
     ///
     /// If the node's address belongs to a member, that member's disk is lost or merely not mounted.
     /// A replacement is irreversible, so it waits until the operator confirms it with a file.
-    pub(super) async fn send_or_replace(&self) -> std::result::Result<Identity, JoinError> {
+    pub(super) async fn send_or_replace(&self) -> Result<Identity, JoinError> {
         let reason = match self.send().await {
             Err(JoinError::Rejected(reason)) if self.settings.replace.is_none() => reason,
             result => return result,
@@ -82,7 +74,7 @@ impl Join<'_> {
         )))
     }
 
-    async fn send_with(&self, settings: &Settings) -> std::result::Result<Identity, JoinError> {
+    async fn send_with(&self, settings: &Settings) -> Result<Identity, JoinError> {
         let change = Bytes::from(encode(&joining(self.ticket, settings, self.address)));
         let (cluster, protocol) = (self.cluster, PROTOCOL);
         let request = ProposeRequest { cluster, change, hops: 0, stamp: None, protocol };
@@ -112,9 +104,7 @@ pub fn joining(ticket: u64, settings: &Settings, address: &Address) -> Change {
     }
 }
 
-async fn call<T>(
-    response: impl Future<Output = std::result::Result<T, Status>>,
-) -> std::result::Result<T, JoinError> {
+async fn call<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T, JoinError> {
     match timeout(CALL_TIMEOUT, response).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(JoinError::Retry(describe_failure(&status))),
@@ -135,44 +125,5 @@ fn describe_endangered_tablets(status: &StatusResponse, node: u64) -> String {
     match count {
         0 => String::new(),
         _ => format!(". WARNING: no running node has a replica of {count} of its tablets"),
-    }
-}
-
-/// Checks that this node can be in one cluster with `member`, which runs at `seed`.
-pub(super) fn check_version(seed: &str, member: &HelloResponse) -> Result<()> {
-    let mut parts = member.version.split('.').map(|part| part.parse::<u64>().ok());
-    let version = parts.next().flatten().zip(parts.next().flatten());
-    if version.is_some_and(|version| HANDSHAKE_VERSIONS.contains(&version)) {
-        return Ok(());
-    }
-    Err(Error::Refused(format!(
-        "{seed} reports handshake version {:?}, which Treering {} does not support; run the same \
-         release as the cluster, which `treering status --json` shows",
-        member.version,
-        env!("CARGO_PKG_VERSION")
-    )))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn joins(version: &str) -> bool {
-        let member = HelloResponse { version: version.to_owned(), ..HelloResponse::default() };
-        check_version("seed", &member).is_ok()
-    }
-
-    #[test]
-    fn joins_through_released_current_and_next_handshake_versions() {
-        for version in ["0.1.0", "0.2.0", "0.3.7"] {
-            assert!(joins(version), "{version}");
-        }
-    }
-
-    #[test]
-    fn refuses_distant_and_malformed_handshake_versions() {
-        for version in ["0.0.9", "0.4.0", "1.2.0", "", "0", "0.x"] {
-            assert!(!joins(version), "{version}");
-        }
     }
 }

@@ -192,6 +192,10 @@ impl Host for NodeHost {
     fn report_error(&self, error: &str) {
         self.supervisor.report_error(MAINTENANCE, error);
     }
+
+    fn report_panic(&self, cause: &str) {
+        self.supervisor.report_panic(MAINTENANCE, cause);
+    }
 }
 
 fn new_settings(name: &str, meta: &Meta) -> Settings {

@@ -85,7 +85,10 @@ impl AdminService {
             fault => fault.map(|fault| fault.to_string()),
         };
         let fault = fault.or(corruption).or(substitute_fault);
-        let fault = fault.or(slowness).or(raft_fault);
+        let panic = self.meta.observations().panicked_task.map(|task| {
+            format!("the background task `{task}` has panicked; report the node's log as a bug")
+        });
+        let fault = fault.or(slowness).or(raft_fault).or(panic);
         let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
             let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
             let keyspace = name.unwrap_or_else(|_| id.to_string());

@@ -14,13 +14,6 @@ use treering_dataplane::service::stream::framing::header_u64;
 use treering_meta::{Meta, PROTOCOL};
 use treering_replication::base::ids::{Epoch, NodeId};
 
-/// The `version` in a `Hello` response, from which a new node decides whether it may join.
-///
-/// It is separate from the product version. The binaries of 0.1.0 and 0.2.0 both join only through
-/// a member that reports 0.0 to 0.2, so a higher value excludes them. Features are negotiated with
-/// [`PROTOCOL`].
-const HANDSHAKE_VERSION: &str = "0.2.0";
-
 /// A node's implementation of the `Peer` service.
 #[derive(Clone)]
 pub struct PeerService {
@@ -51,7 +44,6 @@ impl PeerService {
         HelloResponse {
             epoch: served_epoch.max(response.epoch),
             served_epoch,
-            version: HANDSHAKE_VERSION.to_owned(),
             life: self.incarnation,
             ..response
         }
