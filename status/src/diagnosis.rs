@@ -195,6 +195,10 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
         reports.filter_map(|it| Some(format!("Node {}: {}", it.id, describe_absence(status, it)?)));
     let mut problem =
         Problem { severity, title, effects, reports: reports.collect(), remedies: vec![] };
+    if status.nodes.iter().all(|node| !node.is_down || is_too_old(status, node)) {
+        // `outdated_binaries` has the remedy.
+        return Some(problem);
+    }
     if let Some(flags) = demo_flags(status) {
         let restart = |id| {
             remedy(format!("Start node {id} again"), format!("treering demo restart {id}{flags}"))
@@ -424,7 +428,7 @@ fn outdated_binaries(status: &StatusResponse) -> Option<Problem> {
     Some(Problem {
         severity: Severity::Warning,
         title: title(outdated(), "runs too old a release", "run too old a release"),
-        effects: vec!["It lacks the cluster version, and cannot take part.".to_owned()],
+        effects: vec!["The upgrade is finalized, so that release counts as down.".to_owned()],
         reports: Vec::new(),
         remedies: vec![remedy(purpose, RESTART_COMMAND)],
     })

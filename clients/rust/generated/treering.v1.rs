@@ -1763,6 +1763,10 @@ pub struct NodeStatus {
     /// if it or the responding node runs a release up to 0.3.0.
     #[prost(uint32, tag = "28")]
     pub supported_version: u32,
+    /// The cluster version that the node has stored. It lags while the node's disk is full or stalled.
+    /// 0 in the same cases.
+    #[prost(uint32, tag = "29")]
+    pub stored_version: u32,
 }
 /// The automatic rebuild of a node's replicas on the other nodes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -30,7 +30,7 @@ impl StoredMeta {
         Ok(StoredMeta { state: applied.state, marks: Marks::load(db.clone(), keyspace, clock)? })
     }
 
-    /// Returns the number of the state's [`Generation`].
+    /// Returns the number of the state's generation, which each recovery raises.
     pub fn generation(&self) -> u64 {
         Generation::of(self.state.cluster.epoch()).0
     }

@@ -57,7 +57,7 @@ features! {
     3 Handover "handover of the metadata leadership";
     3 Batches "batched acknowledgements and read rounds";
     3 TombstoneRuns "scans that skip tombstones";
-    4 Fencing "fencing of nodes whose binary is too old";
+    4 Fencing "rejection of messages from older releases";
 }
 
 impl Feature {
@@ -166,7 +166,7 @@ impl ClusterVersion {
         };
         let others = match obstacles.count() {
             0 => String::new(),
-            count => format!(" (`treering upgrade status` lists {count} more)"),
+            count => format!(" (`treering upgrade status` lists {count} more such nodes)"),
         };
         Err(format!("cannot raise the cluster version to {self}: node {node} {obstacle}{others}"))
     }

@@ -4,9 +4,7 @@
 
 use crate::contents::verify_keyspaces;
 use crate::fixture::Fixture;
-use crate::process::{
-    ServerProcess, free_addresses, output, output_with_code, program, wait_until,
-};
+use crate::process::{ServerProcess, free_addresses, output, program, wait_until};
 use serde_json::{Value, json};
 use std::path::Path;
 use treering_client::proto::FinalizeUpgradeRequest;
@@ -59,7 +57,9 @@ async fn formats_rise_only_after_a_confirmed_finalize_with_all_nodes_up() {
     let nodes = [join(&fixture.path().join("joined"), &first), first, second, third];
     wait_until("all nodes respond", || upgrade_status(&nodes[1])["obstacle"].is_null());
     // There is no terminal.
-    output_with_code(&mut nodes[1].command("upgrade finalize"), 2);
+    let unconfirmed = nodes[1].command("upgrade finalize").output().unwrap();
+    let plan = String::from_utf8_lossy(&unconfirmed.stderr);
+    assert!(unconfirmed.status.code() == Some(2) && plan.contains("\n  prevent  "), "{plan}");
     let status = upgrade_status(&nodes[1]);
     assert_eq!((&status["cluster_version"], &status["is_finalized"]), (&json!(3), &json!(false)));
     assert_eq!(status["oldest_release"], "0.3.0");
@@ -75,6 +75,7 @@ async fn formats_rise_only_after_a_confirmed_finalize_with_all_nodes_up() {
         assert_eq!(node.status()["upgrade"], Value::Null);
         await_newest_format(node);
     }
+    assert_eq!(upgrade_status(&nodes[0])["nodes"][1]["stored_version"], 4);
     verify_keyspaces(&nodes[1], &fixture.expected).await;
 }
 

@@ -2,9 +2,10 @@
 
 use treering_client::proto::{NodeStatus, StatusResponse};
 
-/// Returns the cluster version.
+/// Returns the highest cluster version that any node has stored.
 pub fn cluster_version(status: &StatusResponse) -> u32 {
-    status.cluster_version.max(if status.has_extended_raft { 3 } else { 1 })
+    let own = status.cluster_version.max(if status.has_extended_raft { 3 } else { 1 });
+    status.nodes.iter().map(|node| node.stored_version).fold(own, u32::max)
 }
 
 /// Returns whether the cluster retains changes for the snapshot of a backup.

@@ -47,12 +47,12 @@ impl UpgradeCommand {
         {
             upgrade.check().map_err(|reason| Exit::Failed.with_message(reason))?;
             if !yes {
-                output::print_stderr(upgrade.effects().trim_end());
+                upgrade.effects().lines().for_each(output::print_stderr);
                 confirm("finalize", "--yes")?;
             }
             let request = FinalizeUpgradeRequest { cluster_version: upgrade.next.number() };
             call!(target, Change, UpgradeAdminClient::new, finalize_upgrade(request))?;
-            upgrade.current = upgrade.next;
+            upgrade = Upgrade::of(fetch_status(&target, false, false).await?)?;
         }
         target.print(&upgrade.json(), &upgrade)
     }
@@ -114,6 +114,7 @@ impl Upgrade {
                 "address": node.address,
                 "release": release(node),
                 "supported_version": version.map(ClusterVersion::number),
+                "stored_version": Some(node.stored_version).filter(|it| *it > 0),
             })
         });
         json!({
@@ -137,6 +138,9 @@ impl fmt::Display for Upgrade {
             let state = match version {
                 None => "does not respond",
                 Some(version) if *version < self.next => "needs the upgrade",
+                Some(_) if (1..self.current.number()).contains(&node.stored_version) => {
+                    "has not stored the cluster version; see `treering status`"
+                }
                 Some(_) => "upgraded",
             };
             rows.push([
@@ -150,6 +154,9 @@ impl fmt::Display for Upgrade {
         write!(formatter, "{}", align_columns(&rows))?;
         if self.is_finalized() {
             return Ok(());
+        }
+        if self.current < self.written() {
+            writeln!(formatter, "\nThe cluster reaches version {} by itself.", self.written())?;
         }
         writeln!(formatter, "\n{}", self.effects())?;
         writeln!(
@@ -200,6 +207,19 @@ mod tests {
     fn finalized_cluster_has_no_obstacle_while_a_node_is_down() {
         let json = upgrade(NEWEST, &[("0.4.0", NEWEST), ("", 0)]).unwrap().json();
         assert_eq!((&json["is_finalized"], &json["obstacle"]), (&json!(true), &Value::Null));
+    }
+
+    #[test]
+    fn node_that_has_not_stored_the_version_is_named_even_by_itself() {
+        let nodes = [NEWEST, 3].map(|stored_version| NodeStatus {
+            supported_version: NEWEST,
+            stored_version,
+            ..NodeStatus::default()
+        });
+        let status = StatusResponse { cluster_version: 3, nodes: nodes.into(), ..<_>::default() };
+        let upgrade = Upgrade::of(status).unwrap();
+        assert!(upgrade.is_finalized());
+        assert_eq!(upgrade.to_string().matches("has not stored").count(), 1);
     }
 
     #[test]

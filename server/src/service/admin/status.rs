@@ -47,6 +47,7 @@ impl AdminService {
         let basics = NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             supported_version: ClusterVersion::NEWEST.number(),
+            stored_version: state.cluster.version().number(),
             uptime_s: self.clock.elapsed().as_secs(),
             unreachable: ids(self.meta.unreachable()),
             relayed: ids(relayed),
