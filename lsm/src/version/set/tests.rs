@@ -1,6 +1,9 @@
 //! Tests of the `set` module.
 
 use super::*;
+use crate::base::error::Error;
+use crate::base::key::FileNumber;
+use crate::base::options::KeyspaceOptions;
 use crate::io::Disk;
 use crate::io::sim::{Call, LossModel, SimDisk};
 use crate::mem::budget::MemoryBudget;
