@@ -20,6 +20,7 @@ use treering_replication::quorum::metrics::{
     HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,
 };
 use treering_status::availability::Availability;
+use treering_status::compat::release;
 use treering_status::diagnosis::{self, Problem, fold_gauge};
 use treering_status::health::RAFT_LEADERS;
 use treering_status::hot_spots::{self, is_truncated};
@@ -100,7 +101,7 @@ fn node(node: &NodeStatus, details: Option<&Details>, replica_count: usize) -> V
     let report = details.filter(|_| !node.is_down).map(|details| {
         let load = node.load.as_ref();
         json!({
-            "version": escape_message(&node.version),
+            "version": release(node).map(escape_message),
             "uptime_s": node.uptime_s,
             "disk_bytes": node.bytes,
             "disk_capacity_bytes": load.map(|it| it.disk_capacity_bytes).filter(|it| *it > 0),
@@ -362,6 +363,11 @@ mod tests {
         assert_eq!(snapshot["hot_keys"].as_array().unwrap().len(), HOT_SPOT_COUNT_MAX);
         assert_eq!(snapshot["keyspaces"][0]["unavailable_tablets"], 1311);
         assert!(snapshot.to_string().len() < 100_000);
+    }
+
+    #[test]
+    fn release_that_misreports_its_number_is_shown_by_its_true_one() {
+        assert_eq!(render(&observe("0.1.0", 4))["nodes"][2]["report"]["version"], "0.2.0");
     }
 
     #[test]

@@ -48,7 +48,7 @@
 
 /**
  * @typedef {object} NodeReport
- * @property {string} version
+ * @property {string | null} version
  * @property {number} uptime_s
  * @property {number} disk_bytes
  * @property {number | null} disk_capacity_bytes

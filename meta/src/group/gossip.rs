@@ -179,7 +179,7 @@ impl Meta {
     }
 
     /// Saves the progress marks every second. Never returns.
-    pub async fn maintain_marks(&self) {
+    pub async fn maintain_marks(self) {
         loop {
             tokio::time::sleep(MARK_INTERVAL).await;
             self.save_marks().await;

@@ -73,10 +73,7 @@ impl Leader {
         let state = self.state.borrow().clone();
         state.cluster.version() < ClusterVersion::V3
             && !state.addresses.is_empty()
-            && self
-                .other_nodes()
-                .iter()
-                .all(|it| self.peers.contact(*it).version >= ClusterVersion::V3)
+            && self.check_reported(ClusterVersion::V3).is_ok()
     }
 
     /// Commits a raise of the cluster version, if every node supports `version`.
@@ -95,10 +92,10 @@ impl Leader {
     /// For a version that ends the way back, each node must respond now: one that has reported it
     /// earlier may have returned to its old release since.
     pub(crate) async fn check_raise(&self, version: ClusterVersion) -> Result<(), MetaError> {
+        if version.is_automatic() {
+            return self.check_reported(version).map_err(MetaError::Refused);
+        }
         let supported = async |node: NodeId| {
-            if version.is_automatic() {
-                return (node, Some(self.peers.contact(node).version));
-            }
             let hello = self.peers.hello(node, HelloRequest::default(), HELLO_TIMEOUT).await;
             let hello = hello.filter(|it| {
                 it.node == node.0 && !self.peers.fence.marks.is_stale(it.stamp.as_ref())
@@ -107,6 +104,12 @@ impl Leader {
         };
         let versions = join_all(self.other_nodes().into_iter().map(supported)).await;
         version.check_raise(versions).map_err(MetaError::Refused)
+    }
+
+    /// Checks that every node has reported that it supports `version`.
+    fn check_reported(&self, version: ClusterVersion) -> Result<(), String> {
+        let reported = |node| (node, Some(self.peers.contact(node).version));
+        version.check_raise(self.other_nodes().into_iter().map(reported))
     }
 
     /// Returns the other nodes of the cluster.

@@ -39,7 +39,7 @@ pub(super) fn spawn_for_node(node: &Node) {
     tasks.spawn_while_serving("rejoin-files", rejoin_files::maintain(meta(), node.identity, data));
     let db = node.driver.store().db().clone();
     tasks.spawn_while_serving("engine-format", engine_format::maintain(meta(), db));
-    tasks.spawn_while_serving("progress-marks", maintain_marks(meta()));
+    tasks.spawn_while_serving("progress-marks", meta().maintain_marks());
 }
 
 /// Represents the thread of the metadata group. Its state machine holds the sender, and is dropped
@@ -58,10 +58,6 @@ async fn show_panics(mut panics: watch::Receiver<&'static str>, meta: Meta) {
         };
         meta.observations().panicked_task = task;
     }
-}
-
-async fn maintain_marks(meta: Meta) {
-    meta.maintain_marks().await;
 }
 
 /// Records the number of pending tablet moves after each metadata change.

@@ -2,7 +2,7 @@
 
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::token::Token;
-use crate::cluster::{ClusterVersion, Feature};
+use crate::cluster::Feature;
 use crate::protocol::EngineContext;
 use crate::request::{
     CHANGES_WAIT_MS_MAX, DistributedTransaction, Entry, Level, ReadTarget, Request, RequestError,
@@ -58,6 +58,9 @@ pub(crate) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
     (1..=sizes.len()).find(is_enough).unwrap_or(1) as u8
 }
 
+/// No result of [`feature_of`] is newer, so a cluster that has it need not classify requests.
+const NEWEST_FEATURE: Feature = Feature::DynamoDb;
+
 /// Returns the newest feature that `request` uses.
 fn feature_of(request: &Request) -> Feature {
     match request {
@@ -96,7 +99,8 @@ pub(crate) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletI
     request.check(keyspace.settings().tablets)?;
     // The keyspace proves that the cluster has its engine, even if the version is not stored.
     let version = cx.cluster.version().max(Feature::RaftKeyspaces.version());
-    if version < ClusterVersion::NEWEST && !version.allows(feature_of(request)) {
+    debug_assert!(NEWEST_FEATURE.version().allows(feature_of(request)));
+    if !version.allows(NEWEST_FEATURE) && !version.allows(feature_of(request)) {
         return Err(RequestError::invalid(feature_of(request).refusal()));
     }
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;

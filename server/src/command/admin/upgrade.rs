@@ -63,8 +63,12 @@ struct Upgrade {
     current: ClusterVersion,
     /// The version that finalizing would reach.
     next: ClusterVersion,
-    /// Each node, with the newest version that it supports if that is known.
-    nodes: Vec<(NodeStatus, Option<ClusterVersion>)>,
+    nodes: Vec<NodeStatus>,
+}
+
+/// Returns the newest version that `node` supports, if that is known.
+fn version_of(node: &NodeStatus) -> Option<ClusterVersion> {
+    supported_version(node).map(ClusterVersion::nearest)
 }
 
 impl Upgrade {
@@ -75,13 +79,10 @@ impl Upgrade {
             return Err(Exit::Failed.with_message(message));
         }
         let current = ClusterVersion::nearest(cluster_version(&status));
-        let nodes = Vec::from_iter(status.nodes.into_iter().map(|node| {
-            let version = supported_version(&node).map(ClusterVersion::nearest);
-            (node, version)
-        }));
         // Until a node has been upgraded, the upgrade is to the release of this command.
-        let next = nodes.iter().filter_map(|it| it.1).max().filter(|it| !it.is_automatic());
-        Ok(Upgrade { current, next: next.unwrap_or(ClusterVersion::NEWEST).max(current), nodes })
+        let next = Some(ClusterVersion::nearest(newest)).filter(|it| !it.is_automatic());
+        let next = next.unwrap_or(ClusterVersion::NEWEST).max(current);
+        Ok(Upgrade { current, next, nodes: status.nodes })
     }
 
     fn is_finalized(&self) -> bool {
@@ -89,7 +90,7 @@ impl Upgrade {
     }
 
     fn check(&self) -> std::result::Result<(), String> {
-        self.next.check_raise(self.nodes.iter().map(|(node, version)| (NodeId(node.id), *version)))
+        self.next.check_raise(self.nodes.iter().map(|node| (NodeId(node.id), version_of(node))))
     }
 
     /// Returns the version whose formats an upgraded node writes.
@@ -108,12 +109,12 @@ impl Upgrade {
     }
 
     fn json(&self) -> Value {
-        let nodes = self.nodes.iter().map(|(node, version)| {
+        let nodes = self.nodes.iter().map(|node| {
             json!({
                 "id": node.id,
                 "address": node.address,
                 "release": release(node),
-                "supported_version": version.map(ClusterVersion::number),
+                "supported_version": version_of(node).map(ClusterVersion::number),
                 "stored_version": Some(node.stored_version).filter(|it| *it > 0),
             })
         });
@@ -134,10 +135,11 @@ impl fmt::Display for Upgrade {
         let state = if self.is_finalized() { "finalized" } else { "not finalized" };
         writeln!(formatter, "cluster version {}, {state}\n", self.current)?;
         let mut rows = vec![["node", "address", "release", "supports", "state"].map(String::from)];
-        for (node, version) in &self.nodes {
+        for node in &self.nodes {
+            let version = version_of(node);
             let state = match version {
                 None => "does not respond",
-                Some(version) if *version < self.next => "needs the upgrade",
+                Some(version) if version < self.next => "needs the upgrade",
                 Some(_) if (1..self.current.number()).contains(&node.stored_version) => {
                     "has not stored the cluster version; see `treering status`"
                 }
