@@ -262,9 +262,10 @@ mod long {
         let (_node, address) = start(&[]);
         let mut idle = Client::new(&address);
         idle.expect(&request("ListTables", "{}"), "200 OK");
-        for mut client in [Client::new(&address), Client::begin(&address, "ListTables", 1000)] {
-            assert_eq!(client.send("P"), "");
-        }
+        // Both time out together. A byte that arrived just then would cause a reset.
+        let mut silent = [Client::new(&address), Client::begin(&address, "ListTables", 1000)];
+        silent.iter_mut().for_each(|client| client.write("P"));
+        silent.iter_mut().for_each(|client| assert_eq!(client.send(""), ""));
         idle.expect(&request("ListTables", "{}"), "200 OK");
     }
 

@@ -36,13 +36,20 @@ fn idle_traffic_does_not_grow_from_10_to_45_nodes() {
             let mut node = NodeProcess::new(&["--join", &seed]);
             node.namespace = Some(network.machine(0).namespace.clone());
             node.launch();
+            if nodes.is_empty() {
+                node.cli_ok(&["keyspace", "drop", "default"]);
+            }
             nodes.push(node);
         }
+        // The keyspace exists only for the measurement. On 2 cores, moving its tablets to 35 nodes
+        // takes 10 minutes, and its idle replicas leave too little CPU time for an election.
+        nodes[0].cli_ok(&["keyspace", "create", "idle"]);
         nodes[node_count - 1].wait_for_rebalancing();
         let [packets, bytes] = idle_traffic(&nodes);
         println!("{node_count} nodes: each sends {packets} packets and {bytes} bytes per second");
         let [base_packets, base_bytes] = *baseline.get_or_insert([packets, bytes]);
         assert!(2 * packets < 3 * base_packets && 2 * bytes < 3 * base_bytes);
+        nodes[0].cli_ok(&["keyspace", "drop", "idle"]);
     }
 
     // Learners keep their leader although its heartbeats pause for longer than their timeout of
