@@ -99,17 +99,23 @@ fn put_sized(
 fn assert_reports_no_space(node: &NodeProcess, keyspace: &str) {
     let (mut unknown_count, mut keys) = (0, (0..).map(|number| format!("big{number}")));
     wait_until("a write fails with NO_SPACE", || {
-        // The node frees some space of its own, in which one key could be overwritten forever.
-        let error = keys.by_ref().take(100).find_map(|key| put_once(node, keyspace, &key).err());
-        let Some((reason, message)) = error else { return false };
-        // Peers that have just restarted may still be marked as down.
-        if reason == "UNAVAILABLE" {
-            return false;
+        // An unknown outcome is followed by the next put at once. After a pause, a probe may have
+        // found room for smaller values.
+        for key in keys.by_ref().take(100) {
+            // The node frees some space of its own, in which one key could be overwritten forever.
+            let Err((reason, message)) = put_once(node, keyspace, &key) else { continue };
+            // Peers that have just restarted may still be marked as down.
+            if reason == "UNAVAILABLE" {
+                return false;
+            }
+            assert!(message.contains("no space left"), "{reason}: {message}");
+            if reason == "NO_SPACE" {
+                return true;
+            }
+            unknown_count += 1;
+            assert!(unknown_count < 5, "{reason}: {message}");
         }
-        assert!(message.contains("no space left"), "{reason}: {message}");
-        unknown_count += usize::from(reason != "NO_SPACE");
-        assert!(unknown_count < 5, "{reason}: {message}");
-        reason == "NO_SPACE"
+        false
     });
 }
 
