@@ -87,6 +87,8 @@ pub(super) struct Machine {
     /// Incremented on every start and crash, so that events for an earlier process are dropped.
     pub(super) process_number: u64,
     pub(super) paused_until_us: u64,
+    /// When the first input arrived that still waits for the end of a pause.
+    deferred_since_us: Option<u64>,
     pub(super) disk_full_until_us: u64,
     pub(super) disk_slow_until_us: u64,
     pub(super) wall_offset_ms: i64,
@@ -154,6 +156,8 @@ pub(super) struct Simulation<'a> {
     pub(super) corrupted_node: Option<NodeId>,
     /// By how much the cluster time of a process was ever behind its wall clock.
     pub(super) time_lags_ms: BTreeMap<(NodeId, u64), u64>,
+    /// The longest time for which pauses have delayed an input.
+    pub(super) deferral_max_us: u64,
     pub(super) is_fault_phase: bool,
     /// If not empty, the next request goes to one of these nodes.
     pub(super) next_targets: Vec<NodeId>,
@@ -233,6 +237,7 @@ impl<'a> Simulation<'a> {
             key_log: Vec::new(),
             substituted_count: 0,
             time_lags_ms: BTreeMap::new(),
+            deferral_max_us: 0,
             message_count: 0,
             message_bytes: 0,
             trace_hash: 0,
@@ -352,6 +357,8 @@ impl<'a> Simulation<'a> {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
             let delay_us = machine.paused_until_us - self.now_us;
+            let since_us = *machine.deferred_since_us.get_or_insert(self.now_us);
+            self.deferral_max_us = self.deferral_max_us.max(machine.paused_until_us - since_us);
             let process_number = machine.process_number;
             let deferred_event = match (event, shard) {
                 (event, Some(shard)) => SimEvent::Internal(id, process_number, shard, event),
@@ -362,6 +369,7 @@ impl<'a> Simulation<'a> {
             };
             return self.schedule(delay_us, deferred_event);
         }
+        machine.deferred_since_us = None;
         let Some(process) = &mut machine.node else { return };
         let index = shard.unwrap_or_else(|| process.shard_of(&event, self.is_fault_phase));
         let waits = self.is_fault_phase && index > 0 && !matches!(event, Input::Time);
@@ -610,6 +618,7 @@ impl<'a> Simulation<'a> {
             corrupt_records: CorruptRecords::default(),
             process_number,
             paused_until_us: 0,
+            deferred_since_us: None,
             disk_full_until_us: 0,
             disk_slow_until_us: 0,
             wall_offset_ms: 0,
@@ -628,7 +637,7 @@ impl<'a> Simulation<'a> {
         }
         machine.process_number += 1;
         machine.wake_us = u64::MAX;
-        machine.paused_until_us = 0;
+        (machine.paused_until_us, machine.deferred_since_us) = (0, None);
         machine.monotonic_offset_us = self.random.below(1 << 40);
         machine.store = Some(self.stores.open_store(id));
         let (seed, number) = (self.plan.seed, id.0 + machine.process_number);

@@ -213,8 +213,9 @@ impl RaftRun<'_> {
         if self.sim.plan.faults.contains(&Fault::ClockJump) {
             return Ok(None);
         }
-        // A message may also wait for a paused process.
-        let delay_ms_max = self.sim.network.message_age_max_us / 1000 + 1000;
+        // A message may also wait for a paused process, and a deposed leader pauses for over 1 s.
+        let pause_us = self.sim.deferral_max_us.max(1_000_000);
+        let delay_ms_max = (self.sim.network.message_age_max_us + pause_us) / 1000;
         let mut lags_ms: Vec<u64> = self.sim.time_lags_ms.values().copied().chain([0]).collect();
         lags_ms.sort_unstable();
         match lags_ms.windows(2).find(|pair| pair[1] > pair[0] + delay_ms_max) {
