@@ -190,8 +190,8 @@ fn import_and_export_outlast_the_node_that_they_use() {
     wait_until("a row is written", || nodes[1].cli(&["get", "k0", "-k", "trees"]).status.success());
     nodes[0].kill();
     feed(&mut child, &rows[ROW_COUNT / 2..].concat());
-    let (_, notices) = finish(child, 0);
-    assert!(notices.contains("retrying"), "{notices}");
+    // There is no notice of a retry if a health check finds the failure before a write does.
+    finish(child, 0);
 
     nodes[0].launch();
     let mut child = spawn(&nodes[1], "export -k trees");
