@@ -10,7 +10,7 @@ use std::path::Path;
 
 /// The number of bytes that one scan may load from the page cache, after decompression. Without a
 /// limit, a scan over many deleted keys could load whole tables on a thread that must not block.
-const PAGE_CACHE_BYTES_MAX: usize = 512 << 10;
+pub(crate) const PAGE_CACHE_BYTES_MAX: usize = 512 << 10;
 
 /// The number of deleted or newer entries that one scan may skip, which takes about 1 ms. Each
 /// counts as an equal share of [`PAGE_CACHE_BYTES_MAX`].
@@ -57,6 +57,7 @@ pub fn scan_cached<T>(scan: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
 }
 
 /// Like [`scan_cached`], and also returns the bytes that were counted against its limit.
+#[inline]
 pub(crate) fn scan_cached_counting<T>(
     scan: impl FnOnce() -> Result<T>,
 ) -> (Result<Option<T>>, usize) {
@@ -78,6 +79,12 @@ pub(crate) fn is_cache_only() -> bool {
 pub(crate) fn try_charge_read(bytes: usize) -> bool {
     let remaining = REMAINING_BYTES.get().and_then(|remaining| remaining.checked_sub(bytes));
     remaining.inspect(|_| REMAINING_BYTES.set(remaining)).is_some()
+}
+
+/// Uses up the limit, which tells the caller of [`scan_cached_counting`] that a read has given up.
+/// Without it, that would go unnoticed where the reader ignores errors, as it does for filters.
+pub(crate) fn record_miss() {
+    REMAINING_BYTES.set(REMAINING_BYTES.get().map(|_| 0));
 }
 
 /// Counts the bytes by which decompression has enlarged a block of `path`. Fails if they exceed the

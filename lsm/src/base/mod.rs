@@ -26,3 +26,5 @@ pub mod range_tombstones;
 pub mod shared_resources;
 pub mod slice;
 pub mod sync;
+pub(crate) mod thread_cache;
+pub(crate) mod yielding;

@@ -5,6 +5,7 @@
 
 use crate::base::clock::Clock;
 use std::cell::{Cell, RefCell};
+use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,8 +59,10 @@ pub struct PerfContext {
 
 thread_local! {
     static IS_MEASURED: Cell<bool> = const { Cell::new(false) };
-    static MEASUREMENT: RefCell<Option<(PerfContext, Arc<dyn Clock>)>> =
-        const { RefCell::new(None) };
+    /// It is `None` outside of `measure`, so it needs no destructor, and stays usable in those of
+    /// other variables.
+    static MEASUREMENT: RefCell<ManuallyDrop<Option<(PerfContext, Arc<dyn Clock>)>>> =
+        const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 /// Calls `add` to update the counters if this thread is being measured.
@@ -73,7 +76,7 @@ pub(crate) fn count(add: impl FnOnce(&mut PerfContext)) {
 #[cold]
 fn count_measured(add: impl FnOnce(&mut PerfContext)) {
     MEASUREMENT.with_borrow_mut(|measured| {
-        if let Some((context, _)) = measured {
+        if let Some((context, _)) = &mut **measured {
             add(context);
         }
     });
@@ -108,16 +111,19 @@ struct Measurement {
 impl Drop for Measurement {
     fn drop(&mut self) {
         IS_MEASURED.set(self.outer.is_some());
-        MEASUREMENT.set(self.outer.take());
+        MEASUREMENT.with_borrow_mut(|measured| **measured = self.outer.take());
     }
 }
 
 /// Runs `work` and returns its result with the counters for the calling thread. The counts of a
 /// nested measurement are not added to the enclosing one.
 pub(crate) fn measure<T>(clock: Arc<dyn Clock>, work: impl FnOnce() -> T) -> (T, PerfContext) {
-    let outer = MEASUREMENT.replace(Some((PerfContext::default(), clock)));
+    let outer = MEASUREMENT.with_borrow_mut(|it| it.replace((PerfContext::default(), clock)));
     IS_MEASURED.set(true);
     let _measurement = Measurement { outer };
     let result = work();
-    (result, MEASUREMENT.take().map(|(context, _)| context).unwrap_or_default())
+    (
+        result,
+        MEASUREMENT.with_borrow_mut(|it| it.take()).map(|(context, _)| context).unwrap_or_default(),
+    )
 }

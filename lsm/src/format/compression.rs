@@ -248,7 +248,7 @@ pub fn decompress_with_dictionary(
         Compression::Lz4 => lz4_dictionary::decompress(payload, dictionary, out)
             .ok_or_else(|| "invalid LZ4 block".into()),
         #[cfg(feature = "zstd")]
-        Compression::Zstd => ZSTD.with_borrow_mut(|context| {
+        Compression::Zstd => crate::base::thread_cache::with_cache(&ZSTD, |context| {
             if context.is_none() {
                 *context = DCtx::try_create();
             }

@@ -242,6 +242,11 @@ pub trait File: Any + Send + Sync + Debug {
     fn advise(&self, _offset: u64, _length: u64, _advice: Advice) {}
     /// Returns the file size in bytes.
     fn size(&self) -> io::Result<u64>;
+    /// Returns the device and inode numbers, which no other file has while this one is open. The
+    /// default implementation returns `None`.
+    fn identity(&self) -> Option<(u64, u64)> {
+        None
+    }
     /// Truncates the file or extends it with zeros.
     fn set_size(&self, size: u64) -> io::Result<()>;
     /// Extends the file to `size` with zeros that take disk space. The default implementation

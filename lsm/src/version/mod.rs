@@ -4,6 +4,7 @@
 mod blob_corruption;
 pub mod blob_files;
 pub mod blob_scan;
+mod dropped_names;
 pub mod garbage;
 pub mod keyspace;
 pub mod level;

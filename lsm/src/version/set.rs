@@ -30,7 +30,7 @@ use crate::version::read_state::Versions;
 use crate::version::table::TableContext;
 use crate::version::tables::KeyspaceRules;
 use crate::version::timeline::Timeline;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -46,8 +46,6 @@ pub struct VersionSet {
     keyspaces: KeyspaceMap<KeyspaceState>,
     /// The name and id of each live keyspace. While an edit is applied, a name can occur twice.
     names: BTreeSet<(String, KeyspaceId)>,
-    /// The most recently dropped keyspaces, oldest first.
-    dropped_names: VecDeque<(KeyspaceId, String)>,
     /// The largest id that any keyspace has had.
     last_keyspace_id: KeyspaceId,
     next_file_number: u64,
@@ -96,7 +94,6 @@ impl VersionSet {
             format_version: FormatVersion::OLDEST,
             keyspaces: KeyspaceMap::default(),
             names: BTreeSet::new(),
-            dropped_names: VecDeque::new(),
             last_keyspace_id: KeyspaceId(0),
             next_file_number: 1,
             last_sequence: 0,
@@ -191,10 +188,8 @@ impl VersionSet {
 
     /// Returns the name of a live or recently dropped keyspace, or else a description of its id.
     pub fn keyspace_name(&self, id: KeyspaceId) -> String {
-        let live = self.live_keyspace(id).map(|keyspace| &keyspace.record.name);
-        let dropped = || self.dropped_names.iter().rfind(|(dropped, _)| *dropped == id);
-        let name = live.or_else(|| dropped().map(|(_, name)| name));
-        name.cloned().unwrap_or_else(|| format!("number {}", id.0))
+        let live = self.live_keyspace(id).map(|keyspace| keyspace.record.name.clone());
+        live.unwrap_or_else(|| self.context.dropped_names.get(id))
     }
 
     /// Returns the live keyspace called `name`.
@@ -246,7 +241,6 @@ impl VersionSet {
             format_version: self.format_version,
             keyspaces: self.keyspaces.clone(),
             names: self.names.clone(),
-            dropped_names: self.dropped_names.clone(),
             last_keyspace_id: self.last_keyspace_id,
             next_file_number: self.next_file_number,
             last_sequence: self.last_sequence,

@@ -22,6 +22,7 @@ use crate::format::table_info::TableInfo;
 use crate::io::{Disk, prefetch};
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
+use crate::version::dropped_names::DroppedNames;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -45,6 +46,7 @@ pub struct TableContext {
     pub obsolete_bytes: AtomicU64,
     /// The size of the files that await deletion or are being deleted.
     pub deleting_bytes: AtomicU64,
+    pub(crate) dropped_names: DroppedNames,
 }
 
 /// A file that awaits deletion, with its reader if it was opened.
@@ -78,6 +80,7 @@ impl TableContext {
             pending_deletions: Mutex::default(),
             obsolete_bytes: AtomicU64::default(),
             deleting_bytes: AtomicU64::default(),
+            dropped_names: DroppedNames::default(),
         }
     }
 

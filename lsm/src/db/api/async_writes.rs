@@ -16,8 +16,9 @@ impl Keyspace {
     /// The future returns the errors of [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// The call copies `key` and `value`. It usually also commits the write, and the future of an
-    /// unsynced write is then ready. All pending `Sync` writes share one disk write.
+    /// The call copies `key` and `value`. A logged write then takes 2 thread switches, which
+    /// pending writes share, as all pending `Sync` writes share one disk write. For throughput, use
+    /// batches or keep several writes pending.
     ///
     /// # Examples
     ///

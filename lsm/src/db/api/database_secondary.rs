@@ -77,7 +77,7 @@ impl Db {
     /// - [`Error::Corruption`] if the manifest or the WAL is corrupt, or a file is missing. Races
     ///   with the primary are retried, and never reported as corruption.
     /// - [`Error::NotADatabase`] if the database has been destroyed.
-    /// - [`Error::Io`] if a read fails, if the database is recognizably a different one, or, with
+    /// - [`Error::Io`] if a read fails, if another database has replaced this one, or, with
     ///   the kind `WouldBlock`, if hundreds of retries in a row were overtaken by the primary.
     ///
     /// # Cost

@@ -63,23 +63,18 @@ impl InlineValues<'_> {
     /// See [`Keyspace::get_async`].
     pub fn get_async(&self, key: &[u8], options: &ReadOptions) -> GetFuture {
         let Keyspace { handle, id } = self.keyspace;
-        let start = |sequence| handle.inner.get_async(*id, key, sequence, options, Inline);
-        self.keyspace.snapshot_sequence(options).and_then(start).unwrap_or_else(GetFuture::failed)
+        handle.inner.get_async(*id, key, options, Inline)
     }
 
     /// See [`Keyspace::multi_get_async`].
     pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {
-        let db = &self.keyspace.handle.inner;
-        let mut options = options.clone();
-        options.snapshot.get_or_insert_with(|| db.snapshots.take(&db.current));
-        let gets = keys.iter().map(|key| self.get_async(key, &options)).collect();
-        MultiGetFuture::new(gets, options.snapshot)
+        self.keyspace.handle.inner.multi_get_async(self.keyspace.id, keys, options, Inline)
     }
 
     /// See [`Keyspace::get_cached`].
     pub fn get_cached(&self, key: &[u8], options: &ReadOptions) -> Result<Cached> {
         let Keyspace { handle, id } = self.keyspace;
-        handle.inner.get_cached(*id, key, self.keyspace.snapshot_sequence(options)?, Inline)
+        handle.inner.get_cached(*id, key, options, Inline)
     }
 
     /// See [`Keyspace::multi_get_cached`].

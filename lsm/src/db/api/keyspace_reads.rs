@@ -74,12 +74,15 @@ impl Keyspace {
     }
 
     /// Starts reading the value of `key` and returns a future for the result, so that the calling
-    /// thread does not wait for data blocks.
+    /// thread does not wait for the disk.
     ///
-    /// The future is ready immediately if the memtables and the block cache determine the result.
-    /// The call also takes blocks of up to 16 KiB from the operating system's page cache, as long
-    /// as that usually succeeds. An I/O thread of the database reads all other blocks. It keeps
-    /// many reads in flight, so a single caller with many futures can saturate the disk.
+    /// The call itself searches the memtables and the block cache. It also takes blocks of up to
+    /// 16 KiB from the operating system's page cache, as long as that usually succeeds. Threads of
+    /// the database open tables and read all other blocks. They keep many reads in flight, so a
+    /// single caller with many futures can saturate the disk.
+    ///
+    /// A future that needs no thread is ready at once, except that about every 256th yields first,
+    /// so that other tasks can run.
     ///
     /// The result reflects the state at the time of this call, not of the first poll. The future
     /// works with any executor, and dropping it abandons the read.
@@ -92,9 +95,6 @@ impl Keyspace {
     /// A read served from memory costs the same as [`Keyspace::get_with`]. A read from disk adds
     /// two allocations and a wakeup, so it is slower than a blocking get unless several are in
     /// flight. At most 127 reads are in flight at once, and further reads are queued.
-    ///
-    /// The call itself can block to open a table on its first use, or to load part of the index of
-    /// a very large table.
     ///
     /// # Examples
     ///
@@ -119,8 +119,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn get_async(&self, key: &[u8], options: &ReadOptions) -> GetFuture {
-        let start = |sequence| self.handle.inner.get_async(self.id, key, sequence, options, Whole);
-        self.snapshot_sequence(options).and_then(start).unwrap_or_else(GetFuture::failed)
+        self.handle.inner.get_async(self.id, key, options, Whole)
     }
 
     /// Looks up `key` in the memtables and the block cache only. Returns [`Cached::Unknown`] if the
@@ -153,7 +152,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn get_cached(&self, key: &[u8], options: &ReadOptions) -> Result<Cached> {
-        self.handle.inner.get_cached(self.id, key, self.snapshot_sequence(options)?, Whole)
+        self.handle.inner.get_cached(self.id, key, options, Whole)
     }
 
     /// Like [`get_cached`](Keyspace::get_cached) for several keys. Returns one result per key, in
@@ -297,12 +296,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {
-        let db = &self.handle.inner;
-        let mut options = options.clone();
-        // The reads start at different times, so they need a snapshot to see the same state.
-        options.snapshot.get_or_insert_with(|| db.snapshots.take(&db.current));
-        let gets = keys.iter().map(|key| self.get_async(key, &options)).collect();
-        MultiGetFuture::new(gets, options.snapshot)
+        self.handle.inner.multi_get_async(self.id, keys, options, Whole)
     }
 
     /// Returns a [`Cursor`] over the current state of the keyspace, or over

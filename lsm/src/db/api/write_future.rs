@@ -18,12 +18,13 @@ use std::task::{Context, Poll, ready};
 /// the call, not with the first poll. `Ok` and each error mean the same as for the blocking write.
 ///
 /// # Threads
-/// The call commits a write of up to 128 KiB and 256 operations itself, unless it would have to
-/// wait or to call the file system. Any other write continues on the database's write thread. That
-/// covers throttling, stalls, a full WAL ring buffer, a busy commit lock, the start of a new
-/// memtable, the periodic check of the free space, and file systems on which the ring buffer is not
-/// memory-mapped. A second thread syncs the WAL, once for all `Sync` writes that are waiting. Both
-/// threads start on first use.
+/// The database's write thread commits the write, because even a copy into the memory-mapped WAL
+/// can wait for the disk. A second thread syncs the WAL, once for all `Sync` writes that are
+/// waiting. Both threads start on first use.
+///
+/// The call itself commits only an unlogged ([`Durability::None`](crate::Durability::None)) write
+/// of up to 128 KiB and 256 operations, and only if nothing would wait. About every 256th of those
+/// futures yields once, so that other tasks can run.
 ///
 /// With [`Background::Manual`](crate::Background::Manual) there are no threads. The call then
 /// blocks like the blocking write, and the future is ready.
@@ -83,7 +84,7 @@ impl Future for WriteFuture {
 impl fmt::Debug for WriteFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.progress {
-            Some(WriteProgress::Done(_)) => "WriteFuture(ready)",
+            Some(WriteProgress::Done(_) | WriteProgress::Yielding) => "WriteFuture(ready)",
             Some(WriteProgress::Waiting(_)) => "WriteFuture(pending)",
             None => "WriteFuture(completed)",
         })

@@ -1,12 +1,12 @@
 //! The futures of asynchronous gets, and the promise through which the reactor thread completes
 //! them.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
 use crate::db::async_read::allowance::Reservation;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReadHandle};
 use crate::db::lookup::GetResult;
-use crate::db::snapshot::Snapshot;
+use crate::db::workers::Task;
 use crate::db::workers::oneshot::{self, Receiver, Sender};
 use std::fmt;
 use std::future::Future;
@@ -54,6 +54,10 @@ pub struct GetFuture {
 
 enum State {
     Ready(GetResult),
+    /// The get has succeeded, but the future lets other tasks run first.
+    Yielding(Option<PinnedSlice>),
+    /// Waiting for a read thread to load metadata.
+    Starting(Box<Task<GetFuture>>),
     /// Waiting for the reactor.
     Pending(Receiver<GetResponse>),
     Deferred(LargeReadHandle),
@@ -66,8 +70,14 @@ impl GetFuture {
         GetFuture { state: State::Ready(result) }
     }
 
-    pub(crate) fn failed(error: Error) -> GetFuture {
-        GetFuture::ready(Err(error))
+    /// Creates a future that is ready at its second poll.
+    pub(crate) fn yielding(value: Option<PinnedSlice>) -> GetFuture {
+        GetFuture { state: State::Yielding(value) }
+    }
+
+    /// Creates a future that continues as the one that `task` returns.
+    pub(crate) fn starting(task: Task<GetFuture>) -> GetFuture {
+        GetFuture { state: State::Starting(Box::new(task)) }
     }
 
     /// Creates a pending future and the promise that completes it.
@@ -81,6 +91,12 @@ impl GetFuture {
     fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<GetResponse> {
         match std::mem::replace(&mut self.state, State::Completed) {
             State::Ready(result) => Poll::Ready(GetResponse::Finished(result, None)),
+            State::Yielding(value) => {
+                self.state = State::Ready(Ok(value));
+                context.waker().wake_by_ref();
+                Poll::Pending
+            }
+            State::Starting(task) => self.poll_start(task, context),
             State::Pending(receiver) => {
                 let response = receiver.poll(context.waker());
                 if response.is_pending() {
@@ -93,6 +109,20 @@ impl GetFuture {
                 panic!("GetFuture polled after completion")
             }
         }
+    }
+
+    #[cold]
+    fn poll_start(
+        &mut self,
+        mut task: Box<Task<GetFuture>>,
+        context: &mut Context<'_>,
+    ) -> Poll<GetResponse> {
+        let Poll::Ready(result) = task.poll(context.waker()) else {
+            self.state = State::Starting(task);
+            return Poll::Pending;
+        };
+        *self = result.unwrap_or_else(|error| GetFuture::ready(Err(error)));
+        self.poll_response(context)
     }
 }
 
@@ -121,8 +151,8 @@ impl Future for GetFuture {
 impl fmt::Debug for GetFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
-            State::Ready(_) => "GetFuture(ready)",
-            State::Pending(..) => "GetFuture(pending)",
+            State::Ready(_) | State::Yielding(_) => "GetFuture(ready)",
+            State::Starting(_) | State::Pending(_) => "GetFuture(pending)",
             State::Deferred(_) => "GetFuture(deferred)",
             State::Completed => "GetFuture(completed)",
         })
@@ -154,10 +184,8 @@ pub struct MultiGetFuture {
 }
 
 impl MultiGetFuture {
-    /// Combines gets that were started at `snapshot`. Each get pins the tables that it may read, so
-    /// the snapshot is released here. Keeping it would make compactions retain old versions.
-    pub(crate) fn new(gets: Vec<GetFuture>, snapshot: Option<Snapshot>) -> MultiGetFuture {
-        drop(snapshot);
+    /// Combines gets that were started on one read state.
+    pub(crate) fn new(gets: Vec<GetFuture>) -> MultiGetFuture {
         MultiGetFuture {
             results: Vec::with_capacity(gets.len()),
             gets,

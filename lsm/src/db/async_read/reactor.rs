@@ -35,7 +35,6 @@ use crate::db::async_read::allowance::{Allowance, Reservation};
 use crate::db::async_read::get_future::Promise;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReads};
 use crate::db::lookup::{KeySearch, SearchOutcome};
-use crate::db::snapshot::Snapshot;
 use crate::file::block_source::BlockSource;
 use crate::file::table_reader::BlockHandle;
 use crate::io::doorbell::{DOORBELL_BYTES, Doorbell};
@@ -68,8 +67,6 @@ pub(crate) struct PendingGet {
     pub(crate) handle: BlockHandle,
     pub(crate) promise: Promise,
     pub(crate) reservation: Option<Reservation>,
-    /// Keeps the caller's snapshot alive while the reactor holds the get.
-    pub(crate) _snapshot: Option<Snapshot>,
 }
 
 impl PendingGet {

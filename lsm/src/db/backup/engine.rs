@@ -7,14 +7,19 @@ use crate::db::backup::catalog::{BackupFile, Catalog};
 use crate::db::backup::info::{BackupInfo, UnreadableBackup};
 use crate::db::backup::store::{SourceFile, Store};
 use crate::db::backup::unflushed;
+use crate::db::bulk::PinnedFile;
 use crate::db::state::{DbInner, Environment};
 use crate::file::database_copy::DatabaseCopy;
 use crate::io::{Lock, absolute};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+
+/// How often a backup catches up a secondary. Each further attempt copies only the new files.
+const CATCH_UPS_MAX: usize = 16;
 
 /// A directory of incremental backups, on any file system.
 ///
@@ -62,7 +67,8 @@ impl BackupEngine {
     /// - [`Error::InvalidOption`] if the path holds something other than backups.
     /// - [`Error::Io`] if the directory cannot be listed.
     pub fn open(directory: impl AsRef<Path>) -> Result<BackupEngine> {
-        BackupEngine::open_in(&Environment::system(IoBackend::Auto)?, directory)
+        // Sequential copies gain nothing from io_uring, which the process may not be allowed to call.
+        BackupEngine::open_in(&Environment::system(IoBackend::Posix)?, directory)
     }
 
     /// Like [`BackupEngine::open`], but keeps the backups on the disk of `environment`, and
@@ -86,6 +92,9 @@ impl BackupEngine {
     /// memtables are written to the backup directory instead, as they are if the flush fails. The
     /// backup of a poisoned database has what reads see, which can include writes that failed.
     ///
+    /// A [secondary](Db::open_secondary) with more files than it can keep open may lose some to its
+    /// primary. This call then [catches it up](Db::catch_up), and backs up the newer state.
+    ///
     /// # Errors
     /// - [`Error::Corruption`] if a database file that has to be copied, or its copy, is corrupt.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be read or written.
@@ -103,10 +112,15 @@ impl BackupEngine {
     /// writes continue meanwhile, but the database keeps the files that compactions replace until
     /// the backup ends.
     pub fn create(&mut self, db: &Db) -> Result<BackupInfo> {
-        let db = &db.default_keyspace().handle.inner;
-        db.health.check_open()?;
+        let handle = &db.default_keyspace().handle;
+        handle.inner.health.check_open()?;
         let _lock = self.store.lock()?;
-        let result = self.add_backup(db);
+        let mut result = self.add_backup(&handle.inner);
+        for _ in 0..CATCH_UPS_MAX {
+            if handle.secondary.is_some() && result.as_ref().is_err_and(is_missing_file) {
+                result = db.catch_up().and_then(|()| self.add_backup(&handle.inner));
+            }
+        }
         // Remove what this attempt or an interrupted one left behind. A failure only wastes space
         // until the next attempt, and the calls that delete backups report it.
         let _best_effort = self.store.remove_unused_files();
@@ -130,34 +144,18 @@ impl BackupEngine {
             };
         let stored_names = self.store.original_names()?;
         let mut files = Vec::with_capacity(checkpoint.files.len());
+        let mut missing_file = None;
         for data_file in &checkpoint.files {
-            let name = &data_file.name();
-            let source = SourceFile {
-                // A secondary keeps the files that its primary has deleted open here.
-                disk: &db.jobs.disk,
-                directory: &db.directory,
-                name,
-                check_open: &|| db.jobs.check_open(),
-            };
-            let reusable = match self.known_files.get(name) {
-                Some(file) => self.store.contains(file).then(|| file.clone()),
-                None if stored_names.contains(name) => {
-                    let file = source.identify()?;
-                    // A copy that cannot be read is replaced, like a corrupt one.
-                    self.store.read_file(&file, None).is_ok().then_some(file)
-                }
-                None => None,
-            };
-            files.push(match reusable {
-                Some(file) => file,
-                // Without the check, a corrupt backup could displace the last good one unnoticed.
-                None => self
-                    .store
-                    .add_file(&source, |copy| data_file.verify_copy(&self.store.disk, copy))?,
-            });
+            match self.add_file(db, data_file, &stored_names) {
+                Ok(file) => files.push(file),
+                // The next attempt of a secondary needs most of the other files.
+                Err(error) if is_missing_file(&error) => missing_file = Some(error),
+                Err(error) => return Err(error),
+            }
         }
         // The database may use the names of the memtable files for other contents.
-        let known_files = files.iter().map(|file| (file.name.clone(), file.clone())).collect();
+        self.known_files = files.iter().map(|file| (file.name.clone(), file.clone())).collect();
+        missing_file.map_or(Ok(()), Err)?;
         files.extend(memtable_files);
         let catalog = Catalog {
             sequence: checkpoint.sequence,
@@ -167,8 +165,36 @@ impl BackupEngine {
             files,
         };
         self.store.add_catalog(id, &catalog)?;
-        self.known_files = known_files;
         Ok(BackupInfo::new(id, &catalog))
+    }
+
+    /// Copies a file of `db`, unless the directory has an intact copy.
+    fn add_file(
+        &self,
+        db: &DbInner,
+        data_file: &PinnedFile,
+        stored_names: &BTreeSet<String>,
+    ) -> Result<BackupFile> {
+        let name = &data_file.name();
+        let source = SourceFile {
+            // A secondary keeps the files that its primary has deleted open here.
+            disk: &db.jobs.disk,
+            directory: &db.directory,
+            name,
+            check_open: &|| db.jobs.check_open(),
+        };
+        let reusable = match self.known_files.get(name) {
+            Some(file) => self.store.contains(file).then(|| file.clone()),
+            None if stored_names.contains(name) => {
+                let file = source.identify()?;
+                // A copy that cannot be read is replaced, like a corrupt one.
+                self.store.read_file(&file, None).is_ok().then_some(file)
+            }
+            None => None,
+        };
+        // Without the check, a corrupt backup could displace the last good one unnoticed.
+        let verify = |copy: &Path| data_file.verify_copy(&self.store.disk, copy);
+        reusable.map_or_else(|| self.store.add_file(&source, verify), Ok)
     }
 
     /// Returns the complete backups, oldest first. Takes no lock.
@@ -307,6 +333,10 @@ impl BackupEngine {
         let detail = format!("{} has no backup {id}; {hint}", self.store.directory.display());
         Err(Error::invalid_option("id", detail))
     }
+}
+
+fn is_missing_file(error: &Error) -> bool {
+    matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::NotFound)
 }
 
 impl fmt::Debug for BackupEngine {

@@ -194,6 +194,24 @@ impl KeySearch {
         }
     }
 
+    /// Completes the search, and reads the missing blocks on this thread.
+    pub(crate) fn finish(
+        &mut self,
+        read_state: &ReadState,
+        key: &[u8],
+        fill_cache: bool,
+    ) -> GetResult {
+        let mut outcome = self.advance(read_state, key)?;
+        loop {
+            outcome = match outcome {
+                SearchOutcome::Done(value) => return Ok(value),
+                SearchOutcome::NeedsBlock(reader, handle) => {
+                    self.resume(&reader.block(handle, fill_cache)?, read_state, key)?
+                }
+            };
+        }
+    }
+
     /// Searches the block that was requested, then continues as [`KeySearch::advance`] does.
     ///
     /// # Errors

@@ -1,13 +1,13 @@
-//! Asynchronous scans. The polling thread steps a cursor through cached data, and a scan thread
+//! Asynchronous scans. The polling thread steps a cursor through cached data, and a read thread
 //! continues wherever that would wait for the disk.
 //!
 //! ```text
 //!   poll ──> cache-only step ──(entry)─────────────────────────────> caller
-//!                 └──(miss)──> scan thread: blocking steps ──> page ──┘
+//!                 └──(miss)──> read thread: blocking steps ──> page ──┘
 //! ```
 //!
 //! A miss leaves the cursor invalid, so the scan opens a new one after the last key that it
-//! returned. That discards the read-ahead buffers. The scan therefore stays on the scan threads
+//! returned. That discards the read-ahead buffers. The scan therefore stays on the read threads
 //! until it has grown by [`RETRY_GROWTH`], and a cold scan has few misses however long it is.
 //!
 //! Guarantees:
@@ -21,6 +21,7 @@ use crate::base::cache_only::scan_cached_counting;
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::slice::PinnedSlice;
+use crate::base::yielding::{ENTRY_WORK_BYTES, YIELD_WORK_BYTES};
 use crate::db::read::cursor::{Cursor, CursorView};
 use crate::db::read::options::ReadOptions;
 use crate::db::state::DbInner;
@@ -40,11 +41,6 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// After a miss, the bytes returned must grow by this factor before the next cache-only step.
 const RETRY_GROWTH: usize = 4;
-
-/// The scan yields to the executor after this much work, which takes about 0.1 ms. Work is measured
-/// in bytes loaded or returned, and each entry adds a fixed amount.
-const YIELD_WORK_BYTES: usize = 256 << 10;
-const ENTRY_WORK_BYTES: usize = 1 << 10;
 
 /// An entry, or `None` at the end of the scan.
 type Step = Result<Option<(Vec<u8>, PinnedSlice)>>;
@@ -106,7 +102,7 @@ impl Scanner {
     }
 }
 
-/// The steps that a scan thread has taken, and the cursor that continues after them.
+/// The steps that a read thread has taken, and the cursor that continues after them.
 struct Page {
     steps: VecDeque<Step>,
     cursor: Option<Cursor>,
@@ -197,7 +193,7 @@ impl AsyncScan {
         }
     }
 
-    /// Steps on this thread. Returns `None` if a scan thread must take the step.
+    /// Steps on this thread. Returns `None` if a read thread must take the step.
     fn step_inline(&mut self) -> Option<Step> {
         if !self.db.has_async_threads() {
             return Some(self.scanner.step(&self.db));
@@ -214,7 +210,7 @@ impl AsyncScan {
         step.transpose()
     }
 
-    /// Hands the cursor to a scan thread.
+    /// Hands the cursor to a read thread.
     fn queue_page(&mut self) -> Task<Page> {
         let Scanner { view, options, is_reverse, cursor } = &mut self.scanner;
         let bytes_max = if options.read_ahead { PAGE_BYTES_MAX } else { PAGE_BYTES_MIN };
@@ -226,6 +222,6 @@ impl AsyncScan {
             cursor: cursor.take(),
         };
         let db = Arc::clone(&self.db);
-        self.db.workers.scans.submit(&self.db.thread_pool, move || scanner.read_page(&db, bytes))
+        self.db.workers.reads.submit(&self.db.thread_pool, move || scanner.read_page(&db, bytes))
     }
 }

@@ -23,7 +23,7 @@
 //!    fail in the same way. The published state is then unchanged.
 
 use crate::base::clock::Clock;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::merge::MergeOperators;
 use crate::base::options::Options;
@@ -33,8 +33,8 @@ use crate::db::state::DbInner;
 use crate::file::manifest::{self, ManifestContents, ManifestPosition};
 use crate::file::name;
 use crate::file::wal::{TailEnd, WalStart};
-use crate::io::File;
 use crate::io::file_cache::CachingDisk;
+use crate::io::{Disk, File, OpenMode};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
 use crate::version::read_state::{ReadState, Versions};
@@ -58,6 +58,8 @@ pub(crate) struct Secondary {
     opened_versions: Versions,
     /// The files that failed attempts have opened, so that the next one has fewer to open.
     opened_files: Vec<Arc<dyn File>>,
+    /// The database's lock file, if it has one. A database that replaces it has another.
+    lock_file: Option<Arc<dyn File>>,
     wal: WalMirror,
     /// True if `versions` has changed since it was last published.
     has_new_edits: bool,
@@ -82,6 +84,7 @@ impl Secondary {
             position: None,
             opened_versions: Versions::default(),
             opened_files: Vec::new(),
+            lock_file: None,
             wal: WalMirror::new(Arc::clone(arenas), options),
             has_new_edits: false,
         };
@@ -110,6 +113,29 @@ impl Secondary {
 
     /// Reads the primary's changes until the state is consistent.
     fn advance(&mut self) -> Result<()> {
+        self.check_not_replaced()?;
+        let result = self.attempt_repeatedly();
+        self.check_not_replaced().and(result)
+    }
+
+    /// Fails if another database has taken the directory. Its manifest and its WAL can have the
+    /// names, the epoch and the length of those that were read before.
+    fn check_not_replaced(&mut self) -> Result<()> {
+        let path = self.context.directory.join(name::LOCK);
+        let file = match self.disk.open(&path, OpenMode::READ) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            result => result.context("open", &path)?,
+        };
+        match &self.lock_file {
+            Some(known) if known.identity() == file.identity() => {}
+            Some(_) => return Err(self.versions.replaced_error()),
+            // A copy without a lock file has been opened or replaced. Its manifest tells which.
+            None => (self.lock_file, self.position) = (Some(file), None),
+        }
+        Ok(())
+    }
+
+    fn attempt_repeatedly(&mut self) -> Result<()> {
         let mut last_failure = None;
         for _ in 0..ATTEMPTS_MAX {
             let error = match self.attempt() {

@@ -182,7 +182,8 @@ impl DbInner {
     /// Returns the error for an operation on a dropped keyspace.
     #[cold]
     pub(crate) fn keyspace_dropped_error(&self, id: KeyspaceId) -> Error {
-        Error::KeyspaceDropped { name: self.keyspace_name(id) }
+        let name = (!self.is_forked()).then(|| self.table_context.dropped_names.get(id));
+        Error::KeyspaceDropped { name: name.unwrap_or_default() }
     }
 
     /// Returns the name of a keyspace, as `VersionSet::keyspace_name` does, or an empty string in a

@@ -11,7 +11,7 @@ use crate::db::lookup::ConflictChecker;
 use crate::db::snapshot::Snapshot;
 use crate::db::state::DbInner;
 use crate::db::transaction::overlay::Overlay;
-use crate::db::write::{WriteClass, WriteProgress, is_small_write};
+use crate::db::write::{WriteClass, WriteProgress, is_inline_write};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -54,13 +54,14 @@ impl Commit {
         })
     }
 
-    /// Commits on this thread if the transaction is small, and a validation that does not wait for
-    /// the disk finds no conflict. A range can contain any number of entries, so it is never small.
+    /// Commits on this thread if the transaction is small and unlogged, and a validation that does
+    /// not wait for the disk finds no conflict. A range has no size limit, so it is never small.
     fn try_inline(&self, db: &Arc<DbInner>, durability: Durability) -> Option<WriteProgress> {
         let key_count = self.writes.len() + self.keys_for_update.len() + self.keys_read.len();
         let has_ranges = !self.ranges_read.is_empty() || self.writes.ranges().next().is_some();
         // Measuring the writes visits each key, so check their number first.
-        let is_small = is_small_write(key_count, 0) && is_small_write(0, self.writes.data_bytes());
+        let is_small = is_inline_write(durability, key_count, 0)
+            && is_inline_write(durability, 0, self.writes.data_bytes());
         if self.writes.is_empty() || has_ranges || !is_small {
             return None;
         }

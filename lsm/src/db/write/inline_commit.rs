@@ -1,8 +1,11 @@
-//! Commits a batch on the calling thread only if that involves no waiting and no disk call.
+//! Commits an unlogged batch on the calling thread, if that involves no waiting and no disk call.
+//!
+//! A logged batch is never committed here. A store into the memory-mapped WAL ring buffer can fault
+//! and then wait for the file system, and no call can tell beforehand whether it will.
 //!
 //! An attempt that gives up has no effect, and the caller repeats the write on the blocking path.
-//! That path also reports dropped keyspaces and conflicts, because their errors contain a name that
-//! is protected by the `versions` lock, which is held during manifest writes.
+//! That path also reports dropped keyspaces and conflicts. The error for a conflict contains a name
+//! that is protected by the `versions` lock, which is held during manifest writes.
 
 use crate::base::error::Result;
 use crate::base::options::Durability;
@@ -24,25 +27,25 @@ const OPERATIONS_MAX: usize = 256;
 /// How often the commit lock is tried. Together, the attempts outlast a small blocking write.
 const LOCK_ATTEMPTS_MAX: u32 = 100;
 
-/// Returns true if a write of this size is short enough for the thread of an executor.
-pub(crate) fn is_small_write(operation_count: usize, bytes: usize) -> bool {
-    operation_count <= OPERATIONS_MAX && bytes <= BYTES_MAX
+/// Returns true if such a write may be committed on the thread of an executor.
+pub(crate) fn is_inline_write(
+    durability: Durability,
+    operation_count: usize,
+    bytes: usize,
+) -> bool {
+    durability == Durability::None && operation_count <= OPERATIONS_MAX && bytes <= BYTES_MAX
 }
 
 impl DbInner {
-    /// Commits a non-empty batch, without throttling or a sync. Returns `None` if that would have
+    /// Commits a non-empty batch, without throttling. Returns `None` if that would have
     /// to wait, or if `check`, which runs under the commit lock, returns false.
     pub(super) fn try_commit(
         &self,
         operations: &BatchBuilder,
         class: WriteClass,
-        durability: Durability,
         check: impl FnOnce() -> bool,
     ) -> Option<Result<()>> {
         let (bytes, count) = (operations.bytes(), operations.len());
-        if !is_small_write(count as usize, bytes.len()) {
-            return None;
-        }
         let summary = operations.summary();
         let (cost, class) = (batch_cost(summary), batch_class(summary, count, class));
         let mut commit = self.try_lock_commit()?;
@@ -53,8 +56,7 @@ impl DbInner {
         let active = &commit.active;
         let has_room = commit.space_credit_bytes >= bytes.len() as u64
             && active.has_room(cost)
-            && !is_large_batch(operations, cost, self.options.write_buffer_bytes())
-            && (durability == Durability::None || self.wal.can_append_without_io(bytes.len()));
+            && !is_large_batch(operations, cost, self.options.write_buffer_bytes());
         let are_keyspaces_live = active.has_all_keyspaces_up_to(summary.keyspace_max())
             || operations.reader().flatten().all(|it| active.memtable(it.keyspace).is_some());
         // A sampled merge reads its key afterwards.
@@ -66,7 +68,7 @@ impl DbInner {
         commit.space_credit_bytes -= bytes.len() as u64;
         let record = Record { parts: &[bytes], count, cost, class };
         let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
-        Some(self.commit_admitted(commit, record, bytes.len(), durability, apply).map(drop))
+        Some(self.commit_admitted(commit, record, bytes.len(), Durability::None, apply).map(drop))
     }
 
     /// Takes the commit lock without sleeping, because some of its holders wait for the disk.

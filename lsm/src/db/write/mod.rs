@@ -15,5 +15,5 @@ pub use options::WriteOptions;
 
 pub(crate) use admission::WriteClass;
 pub(crate) use external_tables::ExternalTables;
-pub(crate) use inline_commit::is_small_write;
+pub(crate) use inline_commit::is_inline_write;
 pub(crate) use write_async::WriteProgress;

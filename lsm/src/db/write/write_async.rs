@@ -2,8 +2,8 @@
 //! write thread.
 //!
 //! ```text
-//!   call ──(no write is queued, nothing would wait)──> inline commit ──┬──────────────> done
-//!     └──> write queue ──> write thread: blocking commit, no sync ─────┤                 ▲
+//!   call ──(unlogged, nothing is queued or would wait)──> inline commit ──────────────> done
+//!     └──> write queue ──> write thread: blocking commit, no sync ─────┬─────────────────^
 //!                                                      `Sync` only:    └─> sync queue ───┘
 //! ```
 //!
@@ -20,10 +20,12 @@
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, Kind};
 use crate::base::options::Durability;
+use crate::base::yielding::must_yield;
 use crate::db::observability::TimedOperation;
 use crate::db::state::DbInner;
 use crate::db::workers::Task;
 use crate::db::write::admission::WriteClass;
+use crate::db::write::inline_commit::is_inline_write;
 use crate::format::batch::{BatchBuilder, OPERATION_HEADER_BYTES_MAX};
 use crate::mem::budget::MemoryCategory;
 use std::sync::Arc;
@@ -33,6 +35,8 @@ use std::time::Duration;
 /// The progress of an asynchronous write.
 pub(crate) enum WriteProgress {
     Done(Result<()>),
+    /// The write has succeeded, but the future lets other tasks run first.
+    Yielding,
     /// A job of the write queue or the sync queue, which returns the next stage.
     Waiting(Task<WriteProgress>),
 }
@@ -43,6 +47,11 @@ impl WriteProgress {
         loop {
             match self {
                 WriteProgress::Done(result) => return Poll::Ready(result.clone()),
+                WriteProgress::Yielding => {
+                    *self = WriteProgress::Done(Ok(()));
+                    waker.wake_by_ref();
+                    return Poll::Pending;
+                }
                 WriteProgress::Waiting(task) => *self = ready!(task.poll(waker))?,
             }
         }
@@ -116,15 +125,19 @@ impl DbInner {
         if let Err(error) = self.check_modifiable() {
             return Some(WriteProgress::Done(Err(error)));
         }
-        if !self.has_async_threads() {
+        let (count, bytes) = (operations.len() as usize, operations.bytes().len());
+        if !self.has_async_threads() || !is_inline_write(durability, count, bytes) {
             return None;
         }
         let start = self.start_timer();
-        let try_commit = || self.try_commit(operations, class, durability, check);
+        let try_commit = || self.try_commit(operations, class, check);
         let result = self.workers.writes.run_if_idle(try_commit).flatten()?;
-        let delay = result.as_ref().ok().and_then(|()| self.write_delay(operations.bytes().len()));
+        let delay = result.as_ref().ok().and_then(|()| self.write_delay(bytes));
         Some(match delay {
-            None => self.finish_write(result, durability, start),
+            None => match self.finish_write(result, durability, start) {
+                WriteProgress::Done(Ok(())) if must_yield(count, bytes) => WriteProgress::Yielding,
+                progress => progress,
+            },
             Some(delay) => self.submit_write(durability, start, move |db| {
                 db.sleep_throttled(delay);
                 Ok(())

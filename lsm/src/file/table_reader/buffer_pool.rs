@@ -1,5 +1,6 @@
 //! The per-thread buffers into which stored blocks are read.
 
+use crate::base::thread_cache::with_cache;
 use crate::io::AlignedBuffer;
 use std::cell::RefCell;
 
@@ -11,7 +12,7 @@ const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
     /// Holds a stored block until it is decompressed into its own allocation.
-    static SCRATCH: RefCell<AlignedBuffer> = RefCell::new(AlignedBuffer::with_capacity(16 << 10));
+    static SCRATCH: RefCell<Option<AlignedBuffer>> = const { RefCell::new(None) };
     /// Buffers of completed requests. Reusing one saves an allocation and zeroing a page.
     static BUFFER_POOL: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
 }
@@ -26,10 +27,13 @@ pub(in crate::file) fn with_scratch<T>(
     if length > SCRATCH_BYTES_MAX || cfg!(shuttle) {
         return consume(&mut AlignedBuffer::zeroed(length));
     }
-    SCRATCH.with_borrow_mut(|scratch| {
-        if scratch.capacity() < length {
-            *scratch = AlignedBuffer::with_capacity(length.next_power_of_two());
-        }
+    with_cache(&SCRATCH, |scratch| {
+        let scratch = match scratch {
+            Some(scratch) if scratch.capacity() >= length => scratch,
+            _ => scratch.insert(AlignedBuffer::with_capacity(
+                length.next_power_of_two().max(POOLED_BUFFER_BYTES_MAX),
+            )),
+        };
         scratch.set_length(length);
         consume(scratch)
     })
@@ -37,7 +41,7 @@ pub(in crate::file) fn with_scratch<T>(
 
 /// Returns a request buffer of `length` bytes with unspecified contents.
 pub(in crate::file) fn take_buffer(length: usize) -> AlignedBuffer {
-    let spare = BUFFER_POOL.with_borrow_mut(|pool| {
+    let spare = with_cache(&BUFFER_POOL, |pool| {
         let index = pool.iter().rposition(|spare| spare.capacity() >= length)?;
         Some(pool.swap_remove(index))
     });
@@ -53,7 +57,7 @@ pub(in crate::file) fn take_buffer(length: usize) -> AlignedBuffer {
 /// Keeps `buffer` for a later request, unless it is large or the pool is full.
 pub(in crate::file) fn recycle_buffer(buffer: AlignedBuffer) {
     if buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
-        BUFFER_POOL.with_borrow_mut(|pool| {
+        with_cache(&BUFFER_POOL, |pool| {
             if pool.len() < POOLED_BUFFERS_MAX {
                 pool.push(buffer);
             }

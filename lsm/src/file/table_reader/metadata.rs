@@ -15,6 +15,7 @@
 
 use super::tail::Tail;
 use super::{BlockHandle, TableReader};
+use crate::base::cache_only::record_miss;
 use crate::base::error::{Error, Result};
 use crate::format::filter::{Filter, FilterPages};
 use crate::format::footer::Footer;
@@ -235,7 +236,7 @@ impl TableReader {
     /// to the index and stays correct.
     #[cold]
     pub(super) fn paged_filter_may_contain(&self, footer: &Footer, hash: u64) -> bool {
-        let Ok(summary) = self.summary(footer) else { return true };
+        let Ok(summary) = self.summary(footer).inspect_err(|_| record_miss()) else { return true };
         let Some(pages) = &summary.filter else { return true };
         let number = pages.page_of(hash);
         let handle = piece(&footer.filter, pages.range(number));
@@ -246,7 +247,7 @@ impl TableReader {
                 false => Err(self.corruption(handle, "checksum mismatch in the filter".to_owned())),
             }
         });
-        page.map_or(true, |page| pages.may_contain(hash, &page))
+        page.inspect_err(|_| record_miss()).map_or(true, |page| pages.may_contain(hash, &page))
     }
 
     /// Evicts the summary and the filter pages of a paged table.

@@ -1,9 +1,9 @@
 //! The append path of the WAL: splits records into fragments and copies them into the ring buffer.
 
 use super::log::{
-    FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, RECORD_BYTES_MAX, RECORD_HEADER_BYTES,
-    SYNC_MARK_BYTES, TIME_MARK_FLAG, TIME_MARK_SPAN_MILLIS, encode_record_header, frame_remaining,
-    framed_bytes_max, write_fragment_header,
+    FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, RECORD_BYTES_MAX, SYNC_MARK_BYTES, TIME_MARK_FLAG,
+    TIME_MARK_SPAN_MILLIS, encode_record_header, frame_remaining, framed_bytes_max,
+    write_fragment_header,
 };
 use super::{Wal, WalOptions};
 use crate::base::error::{Error, Result};
@@ -111,17 +111,6 @@ impl Wal {
             return Err(error);
         }
         Ok(appender.lsn)
-    }
-
-    /// Returns true if appending an encoded batch of `bytes` would only copy it into the ring
-    /// buffer. The result stays valid while the caller holds the commit lock.
-    pub(crate) fn can_append_without_io(&self, bytes: usize) -> bool {
-        // A time mark may precede the record.
-        let needed_bytes = (framed_bytes_max(RECORD_HEADER_BYTES + bytes) + 2 * MARK_BYTES) as u64;
-        let limit = self.drained.0.load(Ordering::Acquire) + self.ring.capacity();
-        self.ring.is_mapped()
-            && needed_bytes <= self.ring.capacity() / 2
-            && self.appended_lsn() + needed_bytes <= limit
     }
 
     /// Records that the next record is written at `millis`, unless the last time mark covers that

@@ -1,6 +1,7 @@
 //! Safe wrappers for the functions of LZ4 that take a dictionary. The `lz4` crate links them
 //! (LZ4 1.10), but has no bindings for them.
 
+use crate::base::thread_cache::with_cache;
 use lz4 as _;
 use std::cell::RefCell;
 use std::ffi::{c_char, c_int, c_void};
@@ -123,12 +124,7 @@ thread_local! {
 #[inline(always)]
 pub(super) fn decompress(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Option<usize> {
     if !dictionary.is_empty() && dictionary.len() + out.len() <= JOINED_BYTES_MAX {
-        let result = JOINED
-            .try_with(|joined| decompress_joined(block, dictionary, out, &mut joined.borrow_mut()));
-        // The buffer is gone while the thread exits.
-        if let Ok(bytes) = result {
-            return bytes;
-        }
+        return with_cache(&JOINED, |joined| decompress_joined(block, dictionary, out, joined));
     }
     // SAFETY: both pointers are valid for their lengths.
     unsafe {

@@ -130,6 +130,10 @@ impl File for FaultFile {
         self.inner.size()
     }
 
+    fn identity(&self) -> Option<(u64, u64)> {
+        self.inner.identity()
+    }
+
     fn set_size(&self, size: u64) -> io::Result<()> {
         self.shared.check(Call::SetSize, self.path())?;
         self.inner.set_size(size)

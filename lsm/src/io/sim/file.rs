@@ -167,6 +167,10 @@ impl File for SimFile {
         Ok(state.inode(self.id).size())
     }
 
+    fn identity(&self) -> Option<(u64, u64)> {
+        Some((0, self.id as u64))
+    }
+
     fn set_size(&self, size: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.state.lock();

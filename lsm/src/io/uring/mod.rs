@@ -11,9 +11,10 @@
 //!    queue, which is twice as large, cannot overflow.
 //! 3. The kernel never writes to freed memory, because the queue's slab owns every request in
 //!    flight. If the ring itself fails, the buffers in flight are leaked and their requests
-//!    complete with the error.
+//!    complete with the error, except as in 4.
 //! 4. If a ring cannot be created later (because of the locked memory limit or the descriptor
-//!    budget), that queue falls back to `posix`.
+//!    budget), that queue falls back to `posix`. If a policy refuses a ring that already exists, its
+//!    requests are repeated as blocking calls.
 //!
 //! Features that are deliberately not used:
 //! - `SQPOLL`, which occupies a core.

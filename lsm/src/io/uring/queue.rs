@@ -15,19 +15,23 @@
 //! | some bytes | interrupted, or end of file | resubmit the rest |
 //! | 0, or less than an alignment unit | end of file, or no progress | blocking call |
 //! | EAGAIN, EINTR, ECANCELED | not executed: would block, or its worker exited | blocking call |
+//! | EPERM, EACCES, ENOSYS, EOPNOTSUPP | a policy refuses io_uring | blocking call |
 //! | any other error | failure | complete with the error |
 //!
 //! The blocking call is `execute_blocking`, and its result is final. Its retries are bounded, and
 //! repeating a positional read or write is harmless. If the ring itself fails, every request in it
-//! completes with that error.
+//! completes with that error, unless that is a refusal too.
 
-use super::ring::{ENTRY_COUNT_MAX, Kernel, Transfer};
+use super::ring::{ENTRY_COUNT_MAX, Kernel, Transfer, is_refusal};
 use crate::base::planted::{Bug, planted};
+use crate::io::doorbell::Doorbell;
 use crate::io::{AlignedBuffer, Completion, Operation, Progress, Queue, Request};
 use crate::io::{execute_blocking, progress};
+use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 
 /// A request in the ring.
 struct InFlight {
@@ -68,12 +72,21 @@ impl<K: Kernel> UringQueue<K> {
         self.ready.push_back(Completion::from_request(request, result));
     }
 
+    /// Completes a request that the ring cannot execute, for the reason `code`.
+    fn repeat_or_fail(&mut self, request: Request, code: i32) {
+        if may_repeat(&request, code) {
+            return self.execute_now(request);
+        }
+        let result = Err(io::Error::from_raw_os_error(code));
+        self.ready.push_back(Completion::from_request(request, result));
+    }
+
     /// Moves all staged requests into the submission queue. Staged requests and those in the ring
     /// together never exceed `depth`.
     fn push_staged(&mut self) {
         while let Some(request) = self.staged.pop_front() {
             if self.ring.is_none() {
-                self.execute_now(request);
+                self.repeat_or_fail(request, libc::ENOSYS);
                 continue;
             }
             let slot = self.free_slots.pop().unwrap_or(self.slots.len());
@@ -127,6 +140,7 @@ impl<K: Kernel> UringQueue<K> {
             Err(_) if matches!(-result, libc::EAGAIN | libc::EINTR | libc::ECANCELED) => {
                 Ok(Progress::Stalled)
             }
+            Err(_) if may_repeat(request, -result) => Ok(Progress::Stalled),
             Err(_) => Err(io::Error::from_raw_os_error(-result)),
         };
         let result = match step {
@@ -148,17 +162,17 @@ impl<K: Kernel> UringQueue<K> {
     /// leaked together with the ring.
     fn abandon(&mut self, error: &io::Error) {
         std::mem::forget(self.ring.take());
-        for slot in &mut self.slots {
-            let Some(InFlight { request, .. }) = slot.take() else { continue };
-            let Request { token, file, buffer, .. } = request;
-            let replacement = AlignedBuffer::zeroed(buffer.len());
-            std::mem::forget((file, buffer));
-            let code = error.raw_os_error().unwrap_or(libc::EIO);
-            let result = Err(io::Error::from_raw_os_error(code));
-            self.ready.push_back(Completion { token, buffer: replacement, result });
+        let code = error.raw_os_error().unwrap_or(libc::EIO);
+        for InFlight { request, .. } in std::mem::take(&mut self.slots).into_iter().flatten() {
+            let buffer = match request.operation {
+                Operation::Read => AlignedBuffer::zeroed(request.buffer.len()),
+                Operation::Write => AlignedBuffer::copy_of(&request.buffer),
+            };
+            let copy = Request { file: Arc::clone(&request.file), buffer, ..request };
+            std::mem::forget((request.file, request.buffer));
+            self.repeat_or_fail(copy, code);
         }
         self.in_ring = 0;
-        self.slots.clear();
         self.free_slots.clear();
     }
 
@@ -183,6 +197,12 @@ impl<K: Kernel> UringQueue<K> {
             self.reap();
         }
     }
+}
+
+/// Returns true if a request that has failed with the error number `code` is repeated as a blocking
+/// call. A read of a doorbell is not, because it would hold up all other requests.
+fn may_repeat(request: &Request, code: i32) -> bool {
+    is_refusal(code) && !(&*request.file as &dyn Any).is::<Doorbell>()
 }
 
 /// Builds the transfer for the remainder of a request.

@@ -11,7 +11,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use std::cell::RefCell;
 use std::io;
 use std::os::fd::RawFd;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The maximum number of entries in a ring. A deeper queue blocks in `push` at this limit.
 pub(super) const ENTRY_COUNT_MAX: usize = 256;
@@ -114,6 +114,15 @@ static SETUP_MODE_INDEX: AtomicUsize = AtomicUsize::new(0);
 /// input may have its own ring.
 const DESCRIPTOR_LIMIT_DIVISOR: usize = 8;
 
+/// Set once a ring has been refused. Each such ring is leaked, so no further ones are created.
+static IS_REFUSED: AtomicBool = AtomicBool::new(false);
+
+/// Returns true if the error number means that a policy, such as a seccomp filter or a security
+/// module, forbids a use of io_uring. The same request may succeed as an ordinary system call.
+pub(super) fn is_refusal(code: i32) -> bool {
+    matches!(code, libc::EPERM | libc::EACCES | libc::ENOSYS | libc::EOPNOTSUPP)
+}
+
 /// The number of rings in this process, idle or in use.
 static RING_COUNT: AtomicUsize = AtomicUsize::new(0);
 
@@ -149,7 +158,9 @@ impl Ring {
     /// one. Fails with EMFILE if rings have used up their share of the descriptor limit.
     pub(super) fn take(depth: usize) -> io::Result<Ring> {
         Ring::take_if(depth, || {
-            RING_COUNT.load(Ordering::Relaxed) < descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR
+            !IS_REFUSED.load(Ordering::Relaxed)
+                && RING_COUNT.load(Ordering::Relaxed)
+                    < descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR
         })
     }
 
@@ -254,7 +265,9 @@ impl Kernel for Ring {
     }
 
     fn enter_once(&mut self, min_complete: usize) -> io::Result<()> {
-        self.ring.submit_and_wait(min_complete).map(|_count| ())
+        self.ring.submit_and_wait(min_complete).map(|_count| ()).inspect_err(|error| {
+            IS_REFUSED.fetch_or(error.raw_os_error().is_some_and(is_refusal), Ordering::Relaxed);
+        })
     }
 
     fn has_unsubmitted(&mut self) -> bool {

@@ -15,9 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The number of dropped keyspaces whose names are kept for error messages.
-const DROPPED_NAMES_MAX: usize = 1024;
-
 /// The files that an edit has removed.
 #[derive(Default)]
 pub(super) struct ObsoleteFiles {
@@ -141,13 +138,6 @@ impl VersionSet {
         self.last_keyspace_id = id;
     }
 
-    pub(super) fn remember_dropped(&mut self, id: KeyspaceId, name: String) {
-        if self.dropped_names.len() == DROPPED_NAMES_MAX {
-            self.dropped_names.pop_front();
-        }
-        self.dropped_names.push_back((id, name));
-    }
-
     /// Returns a keyspace that a validated edit refers to.
     pub(super) fn validated_keyspace(&mut self, id: KeyspaceId) -> &mut KeyspaceState {
         self.keyspaces.get_mut(id).expect("the edit was validated")
@@ -190,7 +180,7 @@ impl VersionSet {
             let blob_files = state.version.blob_files().files().iter();
             obsolete.blob_files.extend(blob_files.map(|usage| Arc::clone(&usage.file)));
             self.names.remove(&(state.record.name.clone(), *id));
-            self.remember_dropped(*id, state.record.name);
+            self.context.dropped_names.insert(*id, state.record.name);
         }
         for (keyspace, level, number) in &edit.removed_tables {
             let is_moved = edit.added_tables.iter().any(|(_, _, info)| info.table_id == number.0);

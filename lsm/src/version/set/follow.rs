@@ -65,10 +65,9 @@ impl VersionSet {
         {
             return Err(self.replaced_error());
         }
-        next.dropped_names = self.dropped_names.clone();
         for (id, old) in self.keyspaces.entries() {
             let Some(new) = next.keyspaces.get_mut(id) else {
-                next.remember_dropped(id, old.record.name.clone());
+                self.context.dropped_names.insert(id, old.record.name.clone());
                 continue;
             };
             let mut rules = Arc::clone(old.version.rules());
@@ -110,7 +109,7 @@ impl VersionSet {
         old.apply(&removed, &added, &self.manifest_path)
     }
 
-    fn replaced_error(&self) -> Error {
+    pub(crate) fn replaced_error(&self) -> Error {
         let detail = "the database was replaced by another one or by an older copy; open the \
             secondary again";
         Error::io("catch up with", &self.context.directory, std::io::Error::other(detail))

@@ -1,17 +1,22 @@
-//! Tests that no reason for which a write waits blocks the executor.
+//! Tests that no reason for which a write or a get waits blocks the executor.
 
-use super::executor::{EXECUTORS, Executor};
+use super::executor::{EXECUTORS, Executor, Task};
 use super::rig::{Rig, contents, was_inline};
 use crate::common::is_wal_sync;
 use crate::common::tiny_options;
+use crate::edge_cases::file_systems::{on_volume, run_script};
 use crate::fixture::{files, is_compaction_thread, key, options, value};
 use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Waker};
 use treering_lsm::io::fault::Call;
 use treering_lsm::io::sim::SimDisk;
-use treering_lsm::{Append, WriteBatch, WriteOptions};
+use treering_lsm::{Append, Db, Durability, WriteBatch, WriteOptions};
 
 const BUFFERED: &WriteOptions = &WriteOptions { durability: None };
+const UNLOGGED: &WriteOptions = &WriteOptions { durability: Some(Durability::None) };
 
 #[test]
 fn other_tasks_run_during_a_sync() {
@@ -20,9 +25,7 @@ fn other_tasks_run_during_a_sync() {
         rig.hold(is_wal_sync);
         let db = rig.db.clone();
         rig.run_held(executor, async move {
-            let write = db.put_async(b"key", b"value", &WriteOptions::sync());
-            assert!(db.get(b"key").unwrap().is_some(), "the commit itself was not inline");
-            write.await.unwrap();
+            db.put_async(b"key", b"value", &WriteOptions::sync()).await.unwrap();
         });
         assert!(was_inline(&rig.db.sync_wal_async()), "a synced WAL was synced again");
     }
@@ -92,6 +95,8 @@ fn other_tasks_run_while_a_large_batch_is_written() {
 fn other_tasks_run_while_the_commit_lock_is_held_across_a_manifest_write() {
     for executor in EXECUTORS {
         let rig = Rig::warm(&options());
+        let dropped = rig.db.create_keyspace("saplings", Default::default()).unwrap();
+        rig.db.drop_keyspace("saplings").unwrap();
         rig.hold(|_, path: &Path| path.to_string_lossy().contains("MANIFEST"));
         std::thread::scope(|scope| {
             let mut changed = options().default_keyspace;
@@ -100,8 +105,18 @@ fn other_tasks_run_while_the_commit_lock_is_held_across_a_manifest_write() {
             rig.wait_for_gate();
             let (db, gate) = (rig.db.clone(), rig.gate.clone());
             executor.run(async move {
-                let write = db.put_async(b"key", b"", BUFFERED);
+                let write = db.put_async(b"key", b"", UNLOGGED);
                 assert!(db.range_async(..).unwrap().next().await.is_none());
+                let (keyspace, options) = (db.default_keyspace(), &Default::default());
+                assert!(matches!(
+                    keyspace.multi_get_async(&[b"key"], options).await[..],
+                    [Ok(None)]
+                ));
+                let errors = [
+                    dropped.get_async(b"key", options).await.unwrap_err(),
+                    dropped.range_async(.., options).unwrap_err(),
+                ];
+                assert!(errors.iter().all(|it| it.to_string().contains("saplings")), "{errors:?}");
                 gate.open();
                 write.await.unwrap();
             });
@@ -159,7 +174,9 @@ fn throttling_delays_the_future_instead_of_the_executor() {
             (rig.db.clone(), rig.observer.sleep_count.load(Ordering::Relaxed));
         executor.run(async move {
             for number in 0..40 {
-                db.put_async(&key(number), &[7; 1000], BUFFERED).await.unwrap();
+                db.put_async(&key(number), &[7; 1000], [BUFFERED, UNLOGGED][number as usize % 2])
+                    .await
+                    .unwrap();
             }
         });
         // A byte costs 0.5 to 1 µs, and a sleep takes place once 2 ms have accumulated.
@@ -183,4 +200,78 @@ fn merges_read_their_base_value_off_the_executor() {
         }
     });
     assert_eq!(rig.db.get(b"key").unwrap().unwrap().len(), 1004);
+}
+
+/// A store into a mapped file blocks in its page fault while the file system is frozen.
+#[test]
+fn calls_return_while_the_file_system_is_frozen() {
+    on_volume("truncate -s 64M image; mkfs.ext4 -q image; mount -o loop image mnt", |root| {
+        let db = Db::open(root.join("db"), options()).unwrap();
+        db.put(b"flushed", b"").and_then(|()| db.flush()).and_then(|()| db.put(b"a", b"")).unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        assert!(run_script("fsfreeze --freeze .", root));
+        let write = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut write = db.put_async(b"key", b"value", BUFFERED);
+                let poll = Pin::new(&mut write).poll(&mut Context::from_waker(Waker::noop()));
+                assert!(poll.is_pending(), "the write was acknowledged without reaching the WAL");
+                assert!(Executor::HandWritten.run(db.get_async(b"flushed")).unwrap().is_some());
+                sender.send(write).unwrap();
+            });
+            let write = receiver.recv_timeout(std::time::Duration::from_secs(60));
+            assert!(run_script("fsfreeze --unfreeze .", root));
+            write.expect("a call has blocked")
+        });
+        Executor::HandWritten.run(write).unwrap();
+    });
+}
+
+#[test]
+fn gets_open_files_and_load_metadata_off_the_executor() {
+    // The long keys need 1.5 MB of indexes, which are paged under the smaller limit.
+    for (memory_limit, direct_io) in [(16 << 20, false), (4 << 20, true)] {
+        let mut options = tiny_options();
+        (options.memory_limit, options.direct_io) = (memory_limit, direct_io);
+        options.write_buffer_bytes = Some(1 << 20);
+        let key = |number: u64| [&key(number / 16)[..], &[0; 900], &key(number)].concat();
+        let value = |number| value(number, [10, 2000][usize::from(number % 10 == 0)]);
+        let fixture = crate::fixture::Fixture::new(&options);
+        (0..2000).for_each(|number| fixture.db.put(&key(2 * number), &value(number)).unwrap());
+        fixture.db.compact().and_then(|()| fixture.db.close()).unwrap();
+        let rig = Rig::open(fixture.disk, &options);
+        let db = rig.db.clone();
+        Executor::HandWritten.run(async move {
+            for number in (0..2000).step_by(7) {
+                let keys = [&key(2 * number)[..], &key(2 * number + 1)];
+                let gets = db.default_keyspace().multi_get_async(&keys, &Default::default());
+                let results = gets.await;
+                assert!(matches!(&results[..], [Ok(Some(it)), Ok(None)] if **it == *value(number)));
+            }
+        });
+        assert!(rig.observer.thread_count("treering-scan") > 0);
+    }
+}
+
+#[test]
+fn ready_gets_and_writes_let_other_tasks_run() {
+    for operation in ["get", "multi-get", "put"] {
+        let rig = Rig::warm(&options());
+        let (db, done_count) = (rig.db.clone(), Arc::new(AtomicUsize::new(0)));
+        let seen_count = Arc::clone(&done_count);
+        let busy = async move {
+            let (keyspace, options) = (db.default_keyspace(), &Default::default());
+            while done_count.fetch_add(1, Ordering::Relaxed) < 1000 {
+                match operation {
+                    "get" => drop(db.get_async(b"key").await.unwrap()),
+                    "multi-get" => drop(keyspace.multi_get_async(&[b"key"], options).await),
+                    _ => db.put_async(b"key", b"", UNLOGGED).await.unwrap(),
+                }
+            }
+        };
+        let other = async move {
+            let count = seen_count.load(Ordering::Relaxed);
+            assert!((1..=256).contains(&count), "the task ran after {count} of {operation}");
+        };
+        Executor::HandWritten.run_all([Box::pin(busy) as Task, Box::pin(other)]);
+    }
 }

@@ -12,6 +12,7 @@ use treering_lsm::{
 };
 
 const BUFFERED: &WriteOptions = &WriteOptions { durability: None };
+const UNLOGGED: &WriteOptions = &WriteOptions { durability: Some(Durability::None) };
 const SYNC: &WriteOptions = &WriteOptions { durability: Some(Durability::Sync) };
 
 /// Starts a random write on `db`, and applies the same write to `model` if there is one.
@@ -90,21 +91,21 @@ fn small_write_does_not_overtake_a_waiting_one() {
     batch.put(rig.db.default_keyspace(), b"key", &vec![7; 2 << 20]).unwrap();
     let first = rig.db.write_async(batch, BUFFERED);
     rig.wait_for_gate();
-    let second = rig.db.put_async(b"key", b"second", BUFFERED);
+    let second = rig.db.put_async(b"key", b"second", UNLOGGED);
     rig.gate.open();
     [second, first].into_iter().for_each(|write| Executor::HandWritten.run(write).unwrap());
     assert!(rig.db.get(b"key").unwrap().unwrap() == b"second");
 }
 
 #[test]
-fn small_writes_commit_without_a_thread_switch() {
+fn small_unlogged_writes_commit_without_a_thread_switch() {
     for executor in EXECUTORS {
         let rig = Rig::warm(&options());
         let db = rig.db.clone();
         let queued_count = executor.run(async move {
             let mut queued_count = 0;
             for number in 0..1000 {
-                let write = db.put_async(&key(number), &[7; 100], BUFFERED);
+                let write = db.put_async(&key(number), &[7; 100], UNLOGGED);
                 queued_count += usize::from(!was_inline(&write));
                 write.await.unwrap();
             }
@@ -303,7 +304,7 @@ fn transactions_are_validated_against_tables_off_the_executor() {
         written_key.into_iter().for_each(|key| transaction.put(keyspace, key, b"new").unwrap());
         transaction
     };
-    let small = begin(Some(b"small")).commit_async(BUFFERED);
+    let small = begin(Some(b"small")).commit_async(UNLOGGED);
     assert!(was_inline(&small));
     let (mut reader, mut scanner) = (begin(None), begin(Some(b"scanner")));
     reader.get_for_update(keyspace, b"m").unwrap();
@@ -318,7 +319,7 @@ fn transactions_are_validated_against_tables_off_the_executor() {
     db.put(b"m", b"old").unwrap();
     db.flush().unwrap();
     for (transaction, has_conflict) in cases {
-        let commit = async move { transaction.commit_async(BUFFERED).await };
+        let commit = async move { transaction.commit_async(UNLOGGED).await };
         match Executor::TokioCurrentThread.run(commit) {
             Err(Error::Conflict { key, .. }) => assert!(has_conflict && key == b"m"),
             result => assert!(!has_conflict && result.is_ok(), "{result:?}"),

@@ -332,3 +332,49 @@ fn insufficient_options_fail_the_catch_up_while_they_matter() {
     primary.drop_keyspace("custom").unwrap();
     assert_eq!(failing_option(), None);
 }
+
+#[test]
+fn catch_up_fails_after_the_database_is_destroyed_and_created_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let create = |value: &[u8], flush_count| {
+        let db = Db::open(directory.path(), tiny_options()).unwrap();
+        db.put(b"key", value).unwrap();
+        (0..flush_count).for_each(|_| db.put(b"more", b"").and_then(|()| db.flush()).unwrap());
+        db
+    };
+    for (old_flush_count, new_flush_count) in [(0, 0), (1, 1), (0, 2), (2, 0)] {
+        let primary = create(b"old", old_flush_count);
+        let secondary = Db::open_secondary(directory.path(), tiny_options()).unwrap();
+        primary.close().and_then(|()| Db::destroy(directory.path())).unwrap();
+        assert!(matches!(secondary.catch_up(), Err(Error::NotADatabase { .. })));
+        let primary = create(b"new", new_flush_count);
+        for _ in 0..2 {
+            assert!(secondary.catch_up().unwrap_err().to_string().contains("was replaced"));
+            assert!(secondary.get(b"key").unwrap().unwrap() == b"old");
+        }
+        primary.close().and_then(|()| Db::destroy(directory.path())).unwrap();
+    }
+}
+
+#[test]
+fn secondary_with_more_files_than_descriptors_is_backed_up() {
+    crate::edge_cases::process::run_isolated(&["prlimit", "--nofile=128"], || {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, mut options) = (|name| directory.path().join(name), tiny_options());
+        options.default_keyspace.blob_min_bytes = None;
+        let primary = Db::open(path("db"), options.clone()).unwrap();
+        primary.default_keyspace().set_guard_keys(Vec::from_iter((0..100).map(key))).unwrap();
+        overwrite(&primary, 1);
+        assert!(primary.stats().keyspaces[0].levels.iter().any(|level| level.files > 64));
+        let secondary = Db::open_secondary(path("db"), options.clone()).unwrap();
+        let mut backups = BackupEngine::open(path("backups")).unwrap();
+        for (round, name) in [(1, "first"), (2, "second")] {
+            let id = backups.create(&secondary).unwrap().id;
+            backups.restore(id, path(name)).unwrap();
+            let restored = Db::open(path(name), options.clone()).unwrap();
+            assert!(has_round(&restored, &ReadOptions::default(), round).unwrap());
+            overwrite(&primary, 2);
+            backups.delete(id).unwrap();
+        }
+    });
+}

@@ -14,7 +14,7 @@ fn options() -> Options {
     options
 }
 
-fn run_script(script: &str, directory: &Path) -> bool {
+pub(crate) fn run_script(script: &str, directory: &Path) -> bool {
     let output = Command::new("sh").args(["-ec", script]).current_dir(directory).output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stderr));
     output.status.success()
@@ -22,7 +22,7 @@ fn run_script(script: &str, directory: &Path) -> bool {
 
 /// Runs `body` on the root of a new file system, which the script `mount` mounts on `mnt`. The
 /// mount is in a private namespace, so it is removed when the test ends.
-fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
+pub(crate) fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
     if !run_script("unshare --mount true", Path::new("/")) {
         return println!("skipped: mounting needs root");
     }

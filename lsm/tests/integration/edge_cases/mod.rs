@@ -2,7 +2,7 @@
 //! `close`, a partially created keyspace, and files with valid checksums but invalid contents.
 
 mod file_cache;
-mod file_systems;
+pub(crate) mod file_systems;
 pub(crate) mod process;
 
 use crate::common::{calls_on, open, open_threaded, tiny_options};

@@ -1,5 +1,5 @@
 //! Tests changes to the process's environment while a database is open: a new working directory, a
-//! retargeted symlink, and `fork`.
+//! retargeted symlink, `fork`, and the exit of a thread.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -202,5 +202,49 @@ fn forked_child_can_open_a_database_of_its_own() {
                 db.close().unwrap();
             });
         }
+    });
+}
+
+#[test]
+fn database_works_in_a_thread_local_destructor() {
+    struct OnExit(Box<dyn Fn()>);
+    impl Drop for OnExit {
+        fn drop(&mut self) {
+            self.0();
+        }
+    }
+    thread_local! {
+        static ON_EXIT: std::cell::Cell<Option<OnExit>> = const { std::cell::Cell::new(None) };
+    }
+    let use_new_database = || {
+        let (directory, mut options) = (tempfile::tempdir().unwrap(), small_options());
+        options.default_keyspace.compression = [crate::common::STRONGEST_COMPRESSION; 7];
+        let db = Db::open(directory.path(), options).unwrap();
+        let other = db.create_keyspace("other", KeyspaceOptions::default()).unwrap();
+        let schema = crate::blobs::documents::Schema::new(1);
+        let keys = Vec::from_iter((0..400).map(crate::fixture::key));
+        let options = &ReadOptions { fill_cache: false, ..ReadOptions::default() };
+        for keyspace in [db.default_keyspace(), &other] {
+            for (number, key) in (0..).zip(&keys) {
+                let bytes = [100, 2000][number as usize % 2];
+                keyspace.put(key, &schema.document(number, bytes)).unwrap();
+            }
+            db.flush().unwrap();
+            let (value, counts) = db.measure(|| keyspace.get_with(&keys[399], options));
+            assert!(value.unwrap().is_some() && counts.blocks_read > 0);
+            let keys = Vec::from_iter(keys.iter().map(|key| &key[..]));
+            assert!(keyspace.multi_get(&keys, options).into_iter().all(|it| it.unwrap().is_some()));
+            assert_eq!(keyspace.range(.., options).unwrap().map(Result::unwrap).count(), 400);
+            drop(keyspace.multi_get_async(&keys, options));
+        }
+    };
+    // A panic in such a destructor aborts the process.
+    run_isolated(&[], || {
+        // Destructors run in the reverse order of first use, so this one follows the engine's.
+        let thread = std::thread::Builder::new().spawn(move || {
+            ON_EXIT.set(Some(OnExit(Box::new(use_new_database))));
+            use_new_database();
+        });
+        thread.unwrap().join().unwrap();
     });
 }

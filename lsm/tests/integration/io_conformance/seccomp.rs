@@ -32,7 +32,7 @@ fn child_process() {
     let directory = PathBuf::from(std::env::var_os("TREERING_IO_TEST_DIRECTORY").unwrap());
     match task.as_str() {
         "refused" => {
-            block_io_uring(libc::EPERM);
+            filter_call(libc::SYS_io_uring_setup, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32);
             let error = choose(IoBackend::Uring).unwrap_err();
             println!("[{error}]");
         }
@@ -40,7 +40,7 @@ fn child_process() {
         "interrupted" => return run_with_interrupts(&directory),
         "later" => {
             let Ok(disk) = UringDisk::probe() else { return };
-            block_io_uring(libc::ENOMEM);
+            filter_call(libc::SYS_io_uring_setup, libc::SECCOMP_RET_ERRNO | libc::ENOMEM as u32);
             // The first queue reuses the probe's io_uring instance. The second needs a new
             // instance, which now cannot be created.
             let mut queues = [disk.queue(8), disk.queue(8)];
@@ -52,12 +52,62 @@ fn child_process() {
             }
             return;
         }
+        "killed" => {
+            filter_call(libc::SYS_io_uring_setup, libc::SECCOMP_RET_KILL_PROCESS);
+            return use_every_feature(&directory, IoBackend::Posix, || ());
+        }
+        "sandboxed" => {
+            let refusal = libc::SECCOMP_RET_ERRNO | libc::EPERM as u32;
+            let sandbox = || filter_call(libc::SYS_io_uring_enter, refusal);
+            return use_every_feature(&directory, IoBackend::Auto, sandbox);
+        }
         other => panic!("{other}"),
     }
     let (disk, reason) = choose(IoBackend::Auto).unwrap();
     println!("[{} because {reason}]", disk.name());
     let file = disk.open(&directory.join("f"), OpenMode::CREATE_DIRECT).unwrap();
     check_round_trip(&*disk, &file, &mut *disk.queue(16));
+}
+
+/// Opens a database, calls `after_open`, and then does everything that queues I/O requests.
+fn use_every_feature(directory: &Path, io: IoBackend, after_open: impl FnOnce()) {
+    use crate::fixture::{key, value};
+    use treering_lsm::{BackupEngine, Db, SstFileWriter};
+    let mut options = crate::fixture::options();
+    (options.io, options.direct_io) = (io, true);
+    let (path, table) = (directory.join("db"), directory.join("table"));
+    let db = Db::open(&path, options.clone()).unwrap();
+    after_open();
+    let mut writer = SstFileWriter::create(&table, &options.default_keyspace).unwrap();
+    (0..2000).for_each(|number| writer.put(&key(number), &value(number, 400)).unwrap());
+    writer.finish().unwrap();
+    db.default_keyspace().ingest(&[&table], &Default::default()).unwrap();
+    let keys = Vec::from_iter((0..2000).step_by(50).map(key));
+    let keys = Vec::from_iter(keys.iter().map(|key| &key[..]));
+    let options = &treering_lsm::ReadOptions { fill_cache: false, ..Default::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    for _ in 0..2 {
+        let mut values = db.default_keyspace().multi_get(&keys, options);
+        values.extend(runtime.block_on(db.default_keyspace().multi_get_async(&keys, options)));
+        assert!(values.into_iter().all(|value| value.unwrap().is_some()));
+    }
+    db.put(&key(7), b"").and_then(|()| db.compact()).unwrap();
+    db.checkpoint(directory.join("checkpoint")).unwrap();
+    let mut backups = BackupEngine::open(directory.join("backups")).unwrap();
+    let id = backups.create(&db).unwrap().id;
+    backups.restore(id, directory.join("restored")).unwrap();
+    db.close().and_then(|()| Db::destroy(&path)).unwrap();
+    println!("[done]");
+}
+
+#[test]
+fn posix_backend_never_calls_io_uring() {
+    assert!(run_in_child("killed", tempfile::tempdir().unwrap().path()).contains("[done]"));
+}
+
+#[test]
+fn requests_succeed_when_io_uring_is_refused_after_the_open() {
+    assert!(run_in_child("sandboxed", tempfile::tempdir().unwrap().path()).contains("[done]"));
 }
 
 #[test]
@@ -214,9 +264,9 @@ fn supervise(calls: &[i64]) -> i32 {
     }
 }
 
-/// Makes `io_uring_setup` fail with `errno` in this thread and the threads it spawns, as a
-/// container's seccomp profile does.
-fn block_io_uring(errno: i32) {
+/// Answers `call` with `action` in this thread and the threads it spawns, as a container's seccomp
+/// profile does.
+fn filter_call(call: libc::c_long, action: u32) {
     let load_number = libc::sock_filter {
         code: (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16,
         jt: 0,
@@ -227,11 +277,11 @@ fn block_io_uring(errno: i32) {
         code: (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16,
         jt: 0,
         jf: 1,
-        k: libc::SYS_io_uring_setup as u32,
+        k: call as u32,
     };
     let return_action =
         |k| libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k };
-    let deny = return_action(libc::SECCOMP_RET_ERRNO | errno as u32);
+    let deny = return_action(action);
     let mut program = [load_number, compare, deny, return_action(libc::SECCOMP_RET_ALLOW)];
     let filter = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
     // SAFETY: The first call only sets a flag, and the filter program outlives the call that reads

@@ -1,0 +1,24 @@
+//! Makes futures that never have to wait yield to their executor from time to time. A task that
+//! awaits only ready futures would otherwise keep all other tasks of its thread from running.
+
+use std::cell::Cell;
+
+/// A future yields after this much work, which takes about 0.1 ms. Work is measured in the bytes
+/// that are loaded or copied, and each entry adds [`ENTRY_WORK_BYTES`].
+pub(crate) const YIELD_WORK_BYTES: usize = 256 << 10;
+pub(crate) const ENTRY_WORK_BYTES: usize = 1 << 10;
+
+thread_local! {
+    /// The work that gets and writes have done on this thread since one of them yielded.
+    static WORK_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Counts an operation that has completed on the calling thread. Returns true if its future must
+/// yield once before it returns the result.
+#[inline]
+pub(crate) fn must_yield(entry_count: usize, bytes: usize) -> bool {
+    let work_bytes = WORK_BYTES.get() + entry_count * ENTRY_WORK_BYTES + bytes;
+    let is_due = work_bytes >= YIELD_WORK_BYTES;
+    WORK_BYTES.set(if is_due { 0 } else { work_bytes });
+    is_due
+}
