@@ -41,6 +41,15 @@ impl Ratio {
     }
 }
 
+/// How the compression ratio of a value compares with the usual one.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Fit {
+    Usual,
+    Unusual,
+    /// The value takes half as much again as usual, so it is of a type that no dictionary suits.
+    Foreign,
+}
+
 /// A dictionary and its location.
 #[derive(Debug)]
 pub(super) struct Entry {
@@ -86,9 +95,9 @@ impl DictionarySet {
         &self.payload
     }
 
-    /// Compresses `value`, and returns true if the result is as good as usual. The set must not be
+    /// Compresses `value`, and compares the result with the usual one. The set must not be
     /// empty. With `must_search`, every dictionary is tried.
-    pub(super) fn compress(&mut self, value: &[u8], must_search: bool) -> bool {
+    pub(super) fn compress(&mut self, value: &[u8], must_search: bool) -> Fit {
         self.credits = (self.credits + 1).min(CREDITS_MAX);
         let count = if must_search || self.credits > 0 { self.entries.len() } else { 1 };
         let (mut chosen_index, mut is_usual) = (0, false);
@@ -112,7 +121,12 @@ impl DictionarySet {
             self.credits -= extra_count * COMPRESSION_CREDITS;
         }
         self.entries[..=chosen_index].rotate_right(1);
-        is_usual
+        let usual = self.entries[0].usual_ratio;
+        match 2 * self.payload.len() * usual.raw_bytes > 3 * usual.stored_bytes * value.len() {
+            true => Fit::Foreign,
+            false if is_usual => Fit::Usual,
+            false => Fit::Unusual,
+        }
     }
 
     /// Compresses `value` with a dictionary that is not in the set, and returns the payload's size.

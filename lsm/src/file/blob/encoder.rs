@@ -11,7 +11,7 @@
 //!
 //! A file of uniform values thus has one dictionary, and a file of unrelated values has none.
 
-use super::dictionary_set::{DictionarySet, Entry, Ratio, is_gain};
+use super::dictionary_set::{DictionarySet, Entry, Fit, Ratio, is_gain};
 use super::sample_schedule::SampleSchedule;
 use crate::base::options::Compression;
 use crate::format::blob::dictionary::{
@@ -32,7 +32,9 @@ const SAMPLE_BYTES: usize = 4 << 10;
 const RECORD_OVERHEAD_BYTES: usize = LENGTH_BYTES + TRAILER_BYTES;
 /// The number of values in a trial.
 const TRIAL_VALUES: usize = 16;
-/// A candidate must suit this many values. Fewer may be duplicates of its own, and with a useless
+/// A trial whose outcome is clear ends after this many.
+const CLEAR_TRIAL_VALUES: usize = 4;
+/// Otherwise a candidate must suit this many values. Fewer may be duplicates of its own, and with a useless
 /// dictionary a file recompresses every value that is relocated to it.
 const WIN_COUNT_MIN: usize = 3;
 /// A trial ends early if the candidate has suited none of 2 or more values of this total size.
@@ -81,7 +83,17 @@ impl Trial {
         let is_futile = self.win_count == 0
             && self.value_count >= 2
             && self.without_candidate.raw_bytes >= FUTILE_TRIAL_BYTES;
-        is_futile || self.value_count == TRIAL_VALUES
+        is_futile
+            || self.value_count == TRIAL_VALUES
+            || self.is_clear() && self.win_count >= CLEAR_TRIAL_VALUES
+    }
+
+    /// Returns true if the candidate has suited every value so far, and has saved 1/3 of their size.
+    /// Duplicates of the sample would save nearly all of it, and prove nothing about other values.
+    fn is_clear(&self) -> bool {
+        let old_bytes = self.without_candidate.stored_bytes;
+        self.win_count == self.value_count
+            && (old_bytes / 3..old_bytes / 10 * 9).contains(&self.saved_bytes)
     }
 
     /// Counts a value, whose payload has `new_bytes` with the candidate. Returns true if that
@@ -96,8 +108,8 @@ impl Trial {
         self.win_count += 1;
         self.saved_bytes += old.stored_bytes - new_bytes;
         let old_bytes = self.without_candidate.stored_bytes;
-        self.is_success |=
-            self.win_count >= WIN_COUNT_MIN && is_gain(old_bytes - self.saved_bytes, old_bytes);
+        self.is_success |= self.is_clear()
+            || self.win_count >= WIN_COUNT_MIN && is_gain(old_bytes - self.saved_bytes, old_bytes);
         self.is_success
     }
 }
@@ -142,7 +154,7 @@ impl Encoder {
         self.end_sample(offset);
         if matches!(self.phase, Phase::Steady)
             && may_use_dictionary(self.kind, ratio.raw_bytes)
-            && self.schedule.advance(ratio.raw_bytes, is_similar(ratio, self.usual_ratio))
+            && self.schedule.advance(ratio.raw_bytes, compare(ratio, self.usual_ratio))
         {
             self.phase = Phase::Sampling(None);
         }
@@ -171,9 +183,9 @@ impl Encoder {
             // Any candidate would gain against a value that was skipped.
             compressor.stop_skipping();
         }
-        let is_usual = if !may_use_dictionary || is_sampling || dictionaries.is_empty() {
+        let fit = if !may_use_dictionary || is_sampling || dictionaries.is_empty() {
             let (_, payload) = alone.insert(compressor.compress(value));
-            is_similar(Ratio { stored_bytes: payload.len(), raw_bytes: value.len() }, *usual_ratio)
+            compare(Ratio { stored_bytes: payload.len(), raw_bytes: value.len() }, *usual_ratio)
         } else {
             dictionaries.compress(value, is_trial)
         };
@@ -198,9 +210,7 @@ impl Encoder {
                     alone = None;
                 }
             }
-            Phase::Steady if schedule.advance(value.len(), is_usual) => {
-                *phase = Phase::Sampling(None)
-            }
+            Phase::Steady if schedule.advance(value.len(), fit) => *phase = Phase::Sampling(None),
             Phase::Steady => {}
         }
         match (alone, dictionaries.payload()) {
@@ -242,6 +252,6 @@ impl Encoder {
 }
 
 /// Without a dictionary, a change of the ratio in either direction suggests other values.
-fn is_similar(ratio: Ratio, other: Ratio) -> bool {
-    !ratio.is_worse_than(other) && !other.is_worse_than(ratio)
+fn compare(ratio: Ratio, usual: Ratio) -> Fit {
+    if ratio.is_worse_than(usual) || usual.is_worse_than(ratio) { Fit::Unusual } else { Fit::Usual }
 }

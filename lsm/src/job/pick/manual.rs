@@ -130,7 +130,14 @@ impl Picker<'_> {
     /// filter that is never known, because its decisions may have changed.
     fn is_fully_compacted(&self, table: &Table) -> bool {
         let info = table.info();
+        // An external table holds all of its values itself, without a dictionary.
+        let may_have_large_values = info.ingested.is_some()
+            && info.blob_count == 0
+            && self.options.blob_min_bytes.is_some_and(|bytes| {
+                info.raw_value_bytes / info.entry_count.max(1) >= u64::from(bytes) / 4
+            });
         info.tombstone_count == 0
+            && !may_have_large_values
             && info.snapshot_bytes == 0
             && !self.version.has_unapplied_tombstones(table)
             && !spans_guard_key(self.version, table)

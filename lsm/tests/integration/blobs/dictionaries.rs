@@ -4,10 +4,12 @@ use super::documents::Schema;
 use crate::common::Random;
 use crate::fixture::{Fixture, MIB, key, options, value};
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
 use treering_lsm::format::blob::dictionary::StoredValue;
 use treering_lsm::format::blob::{HEADER_BYTES, LENGTH_BYTES};
 use treering_lsm::io::read_whole;
-use treering_lsm::{Compression, Db, Durability, Options, WriteOptions};
+use treering_lsm::{Compression, Db, Durability, Options, SstFileWriter, WriteOptions};
 
 /// Returns the default options, but with little memory, which the simulated disk often copies.
 pub(super) fn one_file_options() -> Options {
@@ -22,8 +24,7 @@ pub(super) fn documents(count: u64, bytes: usize) -> Vec<Vec<u8>> {
 
 /// Returns documents of the types that `type_of` assigns to their numbers.
 fn mixed_documents(count: u64, bytes: usize, mut type_of: impl FnMut(u64) -> u64) -> Vec<Vec<u8>> {
-    let schemas: Vec<_> = (0..32).map(Schema::new).collect();
-    (0..count).map(|number| schemas[type_of(number) as usize].document(number, bytes)).collect()
+    (0..count).map(|number| Schema::new(type_of(number)).document(number, bytes)).collect()
 }
 
 /// Stores `values` under their indexes, with a flush after every `flush_count` of them.
@@ -228,4 +229,31 @@ fn two_duplicates_of_a_sample_get_no_dictionary() {
     assert_eq!(dictionary_count(&store(&one_file_options(), &values, usize::MAX)), 0);
     values[7] = values[2].clone();
     assert_eq!(dictionary_count(&store(&one_file_options(), &values, usize::MAX)), 1);
+}
+
+#[test]
+fn documents_whose_type_keeps_changing_are_compact() {
+    for (bytes, run) in [(768, 50), (768, 30), (1000, 20), (2000, 10)] {
+        let document = |number| Schema::unrelated(number / run).document(number, bytes);
+        let values = Vec::from_iter((0..20 * run).map(document));
+        assert_eq!(assert_compact_in_one_file(&values), 20, "{bytes} bytes, runs of {run}");
+    }
+}
+
+#[test]
+fn compaction_gives_ingested_documents_a_dictionary() {
+    let (values, options) = (documents(500, 2000), one_file_options());
+    let (fixture, path) = (Fixture::new(&options), Path::new("/table"));
+    let disk = Arc::new(fixture.disk.clone()) as _;
+    let mut writer = SstFileWriter::create_on(&disk, path, &options.default_keyspace).unwrap();
+    (0..).zip(&values).for_each(|(number, value)| writer.put(&key(number), value).unwrap());
+    writer.finish().unwrap();
+    fixture.db.default_keyspace().ingest(&[path], &Default::default()).unwrap();
+    fixture.db.compact().unwrap();
+    let written_bytes = store(&options, &values, usize::MAX).data_bytes();
+    assert!(fixture.data_bytes() <= written_bytes / 20 * 21, "{}", fixture.db.stats());
+    assert_contains(&fixture, &values);
+    fixture.db.reset_stats();
+    fixture.db.compact().unwrap();
+    assert_eq!(fixture.db.stats().compaction_write_bytes, 0);
 }
