@@ -7,12 +7,15 @@
 use crate::error::{CommandError, CommandResult};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use treering_lsm::FormatVersion;
 use treering_lsm::base::error::IoContext;
 use treering_lsm::base::key::FileNumber;
+use treering_lsm::base::key::Tag;
 use treering_lsm::file::blob::{BlobReader, BlobWriter};
 use treering_lsm::file::database_copy::check_finished;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::table_reader::TableReader;
+use treering_lsm::file::table_salvage::{Salvage, salvage};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::{Disk, Lock};
@@ -133,6 +136,17 @@ impl Database {
         self.open_table_with_info(&info)
     }
 
+    /// Passes the readable entries of a table, which may be corrupt, to `visit`.
+    pub(crate) fn salvage_table(
+        &self,
+        info: &TableInfo,
+        mut visit: impl FnMut(&[u8], Tag, &[u8]) -> Result<()>,
+    ) -> Result<Salvage> {
+        let blocks = self.open_table_with_info(info).map_or(Vec::new(), |it| it.known_blocks());
+        let path = name::table(&self.path, FileNumber(info.table_id));
+        salvage(&self.disk, &path, info, &blocks, &mut visit)
+    }
+
     /// Opens a table and checks that its metadata matches `info`, its manifest entry.
     pub(crate) fn open_table_with_info(&self, info: &TableInfo) -> Result<Arc<TableReader>> {
         let path = name::table(&self.path, FileNumber(info.table_id));
@@ -160,11 +174,11 @@ impl Database {
     pub(crate) fn create_blob_file(
         &self,
         number: u64,
-        compression: Compression,
+        format: (FormatVersion, Compression),
     ) -> Result<BlobWriter> {
         let path = name::blob(&self.path, FileNumber(number));
         let direct = false;
-        BlobWriter::create(&self.disk, &path, number, compression, direct, &self.budget)
+        BlobWriter::create(&self.disk, &path, number, format, direct, &self.budget)
     }
 }
 

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::base::key::KeyspaceId;
@@ -18,6 +19,7 @@ use treering_lsm::base::range_tombstones::RangeTombstone;
 use treering_lsm::file::manifest::walk::{self, WalkResult};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::format::edit::VersionEdit;
+use treering_lsm::io::Disk;
 
 /// The readable records of a manifest file, and the state that they produce.
 #[derive(Debug)]
@@ -42,9 +44,27 @@ impl Manifest {
         number: FileNumber,
         current: Option<(FileNumber, u64)>,
     ) -> Result<Manifest, Error> {
+        Manifest::read_by(walk::walk, database, number, current)
+    }
+
+    /// Like [`Manifest::read`], but takes corrupt records from the manifest's mirror.
+    pub(crate) fn read_with_mirror(
+        database: &Database,
+        number: FileNumber,
+        current: Option<(FileNumber, u64)>,
+    ) -> Result<Manifest, Error> {
+        Manifest::read_by(walk::walk_with_mirror, database, number, current)
+    }
+
+    fn read_by(
+        walk: fn(&Arc<dyn Disk>, &Path, FileNumber, u64) -> Result<WalkResult, Error>,
+        database: &Database,
+        number: FileNumber,
+        current: Option<(FileNumber, u64)>,
+    ) -> Result<Manifest, Error> {
         let durable_bytes = current.filter(|it| it.0 == number).map(|(_, bytes)| bytes);
         let mut contents =
-            walk::walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
+            walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
         let mut state = ManifestState::default();
         for record in &contents.records {
             let Some(edit) = &record.edit else { continue };

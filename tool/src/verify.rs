@@ -59,6 +59,13 @@ fn verify_file(file: &Path) -> CommandResult<String> {
             Ok(format!("{}, {}", format_count(check.values, "value"), format_bytes(check.bytes)))
         }
         Some(FileKind::Manifest(number)) => verify_manifest(&database, number),
+        Some(FileKind::Mirror(number)) => {
+            let contents = manifest_walk::walk_file(&database.disk, file, number, 0)?;
+            let edit_count = contents.records.iter().filter(|it| it.edit.is_some()).count();
+            contents
+                .corruption
+                .map_or(Ok(format_count(edit_count as u64, "edit")), |it| Err(it.into()))
+        }
         Some(FileKind::Current) => {
             match manifest_walk::read_current(&database.disk, &database.path)? {
                 Some((number, durable_length)) => Ok(format!(

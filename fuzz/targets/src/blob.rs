@@ -14,6 +14,7 @@ use crate::input::Input;
 use crate::{Target, fix_checksums};
 use std::path::Path;
 use std::sync::Arc;
+use treering_lsm::FormatVersion;
 use treering_lsm::file::blob::{BlobReader, BlobWriter, verify};
 use treering_lsm::format::blob::BlobPointer;
 use treering_lsm::format::blob::dictionary::{StoredValue, frame_type_with_dictionary};
@@ -108,7 +109,7 @@ fn seeds_for(compression: Compression, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new(1)), Path::new(PATH));
     let budget = MemoryBudget::new(MEMORY_LIMIT);
     let mut writer =
-        BlobWriter::create(&disk, path, NUMBER, compression, false, &budget).expect(NO_FAULTS);
+        BlobWriter::create(&disk, path, NUMBER, (FormatVersion::NEWEST, compression), false, &budget).expect(NO_FAULTS);
     let pointers: Vec<_> = values.iter().map(|value| writer.add(value).expect(NO_FAULTS)).collect();
     writer.finish().expect(NO_FAULTS);
     let file = read_whole(&*disk, path, u64::MAX).expect(NO_FAULTS);

@@ -22,12 +22,11 @@ pub enum FormatVersion {
     /// The format of release 0.3.0. Adds compression dictionaries in blob files, key samples, and
     /// time marks in the WAL.
     V3 = 3,
-    /// The manifest records the version that the database was raised to, instead of the version of
-    /// the release that wrote it. Releases up to 0.3.0 cannot open the database.
+    /// Adds a second copy of the manifest, and parity for the dictionaries of blob files. Releases up to 0.3.0 cannot open the database.
     V4 = 4,
 }
 
-/// The version in the headers and footers of tables, blob files, change files and the WAL: the last
+/// The version in the headers and footers of tables, change files and the WAL: the last
 /// one that changed their layout.
 pub(crate) const DATA_FILE_VERSION: u32 = FormatVersion::V3.number();
 

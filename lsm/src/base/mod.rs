@@ -7,6 +7,7 @@ pub mod clock;
 pub mod coding;
 pub mod compaction_filter;
 pub mod cursor;
+pub mod disk_blocks;
 pub mod error;
 pub(crate) mod format_version;
 pub mod guard_keys;

@@ -53,8 +53,8 @@ fn has_marker(names: &[String]) -> bool {
 }
 
 fn is_copied_before_current(kind: FileKind) -> bool {
-    use FileKind::{Blob, Lock, Manifest, Table, Temporary};
-    matches!(kind, Table(_) | Blob(_) | Lock | Manifest(_) | Temporary)
+    use FileKind::{Blob, Lock, Manifest, Mirror, Table, Temporary};
+    matches!(kind, Table(_) | Blob(_) | Lock | Manifest(_) | Mirror(_) | Temporary)
 }
 
 /// The directory of a checkpoint or a restore.

@@ -27,18 +27,24 @@
 //! 5. After a failed write or sync, the writer rejects all further edits. The database is then
 //!    poisoned and must be reopened. The exception is a write that failed on a full disk, which can
 //!    be retried at the same offset.
+//! 6. Disk space for about [`RESERVED_BYTES`] of edits is allocated ahead, so that keyspaces and
+//!    tables can be dropped on a disk that other programs have filled.
 
+mod mirror;
 pub mod walk;
 
 use crate::base::checksum::{context_seed, extend};
 use crate::base::coding::{take_u32, take_u64};
+use crate::base::disk_blocks::allocated_bytes;
 use crate::base::error::{Error, IoContext, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::FileNumber;
 use crate::base::limits::FORMAT_VERSION;
 use crate::base::planted::{Bug, planted};
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::io::{self, Disk, File, OpenMode};
+use mirror::Mirror;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -56,6 +62,9 @@ const MANIFEST_BYTES_SOFT: u64 = 1 << 20;
 /// Size limit for reading `CURRENT`.
 const CURRENT_BYTES_MAX: u64 = 4096;
 
+/// The space that is allocated after the last record. It is restored once half of it is used.
+pub const RESERVED_BYTES: u64 = 32 << 10;
+
 const TYPE_EDIT: u8 = 1;
 const TYPE_MARK: u8 = 2;
 
@@ -66,6 +75,9 @@ pub struct ManifestWriter {
     number: FileNumber,
     offset: u64,
     durable_length: u64,
+    /// The offset up to which space is known to be allocated.
+    reserved_end: u64,
+    mirror: Option<Mirror>,
     poison_error: Option<Error>,
 }
 
@@ -91,14 +103,69 @@ impl ManifestWriter {
             number,
             offset: HEADER_BYTES as u64,
             durable_length: 0,
+            reserved_end: 0,
+            mirror: None,
             poison_error: None,
         };
         let header = encode_header(number, snapshot.header_version());
         io::write_full(&*writer.file, 0, &header, false).context("write", &path)?;
+        if has_mirror(snapshot.header_version()) {
+            writer.mirror = Mirror::open(&**disk, directory, number, header.to_vec());
+        }
         writer.append(snapshot)?;
+        writer.sync_mirror();
         disk.sync_directory(directory).context("sync", directory)?;
         writer.make_current(disk, directory)?;
         Ok(writer)
+    }
+
+    /// Opens the current manifest for further edits, and discards its torn tail. This needs no disk
+    /// space. Returns `None` if the manifest has a version that this release does not write, or if
+    /// its last edit is not at `position`, which means that one of the 2 reads was faulty.
+    ///
+    /// # Errors
+    /// Those of [`read`], or of a write or a sync.
+    pub(crate) fn resume(
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        position: ManifestPosition,
+    ) -> Result<Option<ManifestWriter>> {
+        let number = position.number;
+        let path = name::manifest(directory, number);
+        let mut bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.unwrap_or_default();
+        let version = check_header(&path, number, &bytes)?;
+        let (_, last, end) = read_records(&path, number, HEADER_BYTES, &bytes[HEADER_BYTES..])?;
+        if FormatVersion::from_number(version).is_none()
+            || last.is_none_or(|it| it.end != position.end)
+        {
+            return Ok(None);
+        }
+        let mode = OpenMode { write: true, ..OpenMode::READ };
+        let file = disk.open(&path, mode).context("open", &path)?;
+        // Truncating would give up the reserved space.
+        io::write_zeros(end, bytes.len() as u64, |offset, zeros| {
+            file.write_at(offset, zeros, false)
+        })
+        .context("write", &path)?;
+        file.sync_data().context("sync", &path)?;
+        bytes.truncate(end as usize);
+        let mirror = has_mirror(version).then(|| Mirror::open(&**disk, directory, number, bytes));
+        let (offset, durable_length, mirror) = (end, end, mirror.flatten());
+        let (reserved_end, poison_error) = (0, None);
+        Ok(Some(ManifestWriter {
+            file,
+            number,
+            offset,
+            durable_length,
+            reserved_end,
+            mirror,
+            poison_error,
+        }))
+    }
+
+    /// Makes the mirror durable, if there is one and that is possible.
+    pub(crate) fn sync_mirror(&mut self) {
+        self.mirror.iter_mut().for_each(Mirror::sync);
     }
 
     /// Rewrites `CURRENT` with this manifest's name and durable length.
@@ -122,7 +189,7 @@ impl ManifestWriter {
         let mut payload = Vec::new();
         edit.encode(&mut payload);
         let path = self.file.path().to_owned();
-        let record =
+        let mut record =
             encode_record(self.number, self.offset, TYPE_EDIT, self.durable_length, &payload);
         let write_result = io::write_full(&*self.file, self.offset, &record, false);
         if let Err(error) = write_result.context("write", &path) {
@@ -146,6 +213,13 @@ impl ManifestWriter {
         let mark = encode_record(self.number, self.offset, TYPE_MARK, self.durable_length, &[]);
         if io::write_full(&*self.file, self.offset, &mark, false).is_ok() {
             self.offset += mark.len() as u64;
+            record.extend_from_slice(&mark);
+        }
+        self.mirror.iter_mut().for_each(|mirror| mirror.append(&record));
+        // Without the reservation, an append merely needs free space. The next one tries again.
+        let end = allocated_bytes(self.offset + RESERVED_BYTES);
+        if self.reserved_end < self.offset + RESERVED_BYTES / 2 && self.file.reserve(end).is_ok() {
+            self.reserved_end = end;
         }
         Ok(())
     }
@@ -174,10 +248,20 @@ impl ManifestWriter {
         self.offset
     }
 
+    /// Returns the disk space of the manifest and its mirror.
+    pub fn disk_bytes(&self) -> u64 {
+        let bytes = allocated_bytes(self.offset);
+        bytes.max(self.reserved_end) + self.mirror.as_ref().map_or(0, |_| bytes)
+    }
+
     /// Returns the manifest's file number.
     pub fn number(&self) -> FileNumber {
         self.number
     }
+}
+
+fn has_mirror(format_version: u32) -> bool {
+    format_version >= FormatVersion::V4.number()
 }
 
 /// The decoded contents of the current manifest.

@@ -4,6 +4,7 @@
 //! LOCK              held while the database is open
 //! CURRENT           names the current manifest
 //! MANIFEST-000001   log of version edits
+//! MIRROR-000001     second copy of that manifest
 //! 000012.sst        table with file number 12
 //! 000013.blob       blob file with file number 13
 //! 000003.wal        WAL segment, slot 3 (recycled in place)
@@ -48,6 +49,8 @@ pub enum FileKind {
     Ballast,
     /// `MANIFEST-n`.
     Manifest(FileNumber),
+    /// `MIRROR-n`, the copy of manifest n.
+    Mirror(FileNumber),
     /// `n.sst`.
     Table(FileNumber),
     /// `n.blob`.
@@ -113,6 +116,16 @@ pub fn manifest(directory: &Path, number: FileNumber) -> PathBuf {
     directory.join(format!("MANIFEST-{:06}", number.0))
 }
 
+/// Returns the path of the copy of a manifest.
+pub fn mirror(directory: &Path, number: FileNumber) -> PathBuf {
+    directory.join(format!("MIRROR-{:06}", number.0))
+}
+
+/// Returns the paths of a manifest and of its copy.
+pub fn manifest_files(directory: &Path, number: FileNumber) -> [PathBuf; 2] {
+    [manifest(directory, number), mirror(directory, number)]
+}
+
 /// Returns the temporary path at which a new `CURRENT` is written.
 pub fn temp_current(directory: &Path) -> PathBuf {
     directory.join(format!("{CURRENT}.tmp"))
@@ -156,6 +169,9 @@ pub fn parse(name: &str) -> Option<FileKind> {
     };
     if let Some(rest) = name.strip_prefix("MANIFEST-") {
         return number(rest).map(|n| FileKind::Manifest(FileNumber(n)));
+    }
+    if let Some(rest) = name.strip_prefix("MIRROR-") {
+        return number(rest).map(|n| FileKind::Mirror(FileNumber(n)));
     }
     if let Some(rest) = name.strip_prefix("MARK-") {
         return number(rest).map(FileKind::Mark);

@@ -20,6 +20,8 @@
 mod huge;
 pub(in crate::file) mod output;
 
+pub use output::SpaceMeter;
+
 use crate::base::error::{Error, Result};
 use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::hash::{key_hash, prefix_hash};
@@ -178,6 +180,11 @@ impl TableWriter {
     /// otherwise every flush and compaction would cost readers one cache miss per block.
     pub fn cache_blocks_in(&mut self, cache: Arc<BlockCache>) {
         self.cache = Some(cache);
+    }
+
+    /// Makes writes fail with [`Error::NoSpace`] once `meter` refuses them.
+    pub(crate) fn set_meter(&mut self, meter: Option<Arc<dyn SpaceMeter>>) {
+        self.output.meter = meter;
     }
 
     /// Charges the buffers of huge values to `budget`.

@@ -2,7 +2,7 @@
 //! tables store in place of those values.
 //!
 //! ```text
-//! file:     | header | record ... |
+//! file:     | header | record ... | parity |         the [`parity`] is optional
 //! header:   | "TRBLOBS\n" | version u32 | crc u32 |    CRC-32C of file number, 0, bytes 0 to 12
 //! record:   | frame length u32 | frame |               one value, framed like a table block
 //!
@@ -15,10 +15,11 @@
 //! be padded to the end of its page. Only verification uses the header.
 
 pub mod dictionary;
+pub mod parity;
 
 use crate::base::checksum::context_checksum;
 use crate::base::coding::{put_varint, take_long_varint};
-use crate::base::format_version::DATA_FILE_VERSION;
+use crate::base::format_version::FormatVersion;
 use crate::base::limits::IO_ALIGN;
 use crate::base::limits::VALUE_BYTES_MAX;
 use crate::format::block::frame::TRAILER_BYTES;
@@ -53,11 +54,11 @@ pub fn padding_bytes(end: u64, record_bytes: usize) -> usize {
     }
 }
 
-/// Returns the header of blob file `number`.
-pub fn header(number: u64) -> [u8; HEADER_BYTES] {
+/// Returns the header of blob file `number`. From `version` 4 on, it may have a parity record.
+pub fn header(number: u64, version: FormatVersion) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&MAGIC);
-    header[8..12].copy_from_slice(&DATA_FILE_VERSION.to_le_bytes());
+    header[8..12].copy_from_slice(&version.min(FormatVersion::V4).number().to_le_bytes());
     let crc = context_checksum(number, 0, &header[..12]);
     header[12..].copy_from_slice(&crc.to_le_bytes());
     header
@@ -135,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_header_belongs_to_one_file() {
-        assert_eq!(header_version(7, &header(7)), Some(DATA_FILE_VERSION));
-        assert_eq!(header_version(8, &header(7)), None);
+        assert_eq!(header_version(7, &header(7, FormatVersion::V3)), Some(3));
+        assert_eq!(header_version(8, &header(7, FormatVersion::V3)), None);
     }
 }

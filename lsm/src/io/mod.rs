@@ -255,6 +255,12 @@ pub trait File: Any + Send + Sync + Debug {
         write_zeros(self.size()?, size, |offset, zeros| self.write_at(offset, zeros, false))
     }
 
+    /// Allocates disk space for the first `size` bytes without changing the file's size, so that
+    /// later appends succeed on a full disk. The default implementation does nothing.
+    fn reserve(&self, _size: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns true if the file uses direct I/O, which requires aligned offsets, lengths and
     /// addresses.
     fn direct(&self) -> bool;

@@ -10,6 +10,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::file::blob::{BlobWriter, may_use_dictionary};
 use crate::file::name;
+use crate::file::table_writer::SpaceMeter;
 use crate::format::blob::{BlobPointer, HEADER_BYTES};
 use crate::format::block::Block;
 use crate::format::table_info::BlobReference;
@@ -27,6 +28,7 @@ pub(super) struct BlobOutput<'a> {
     uncompressed_run: &'a AtomicU64,
     /// Whether the job writes its files with direct I/O.
     pub(super) is_direct: bool,
+    pub(super) meter: Option<Arc<dyn SpaceMeter>>,
     writer: Option<BlobWriter>,
     /// The current table's use of the blob files of the job's input, in their order.
     old_files: Vec<BlobReference>,
@@ -52,6 +54,7 @@ impl<'a> BlobOutput<'a> {
             compression: options.compression[options.compression.len() - 1],
             uncompressed_run: &runs[keyspace.0 as usize % runs.len()],
             is_direct: context.direct,
+            meter: None,
             writer: None,
             old_files: Vec::new(),
             new_files: Vec::new(),
@@ -119,11 +122,12 @@ impl<'a> BlobOutput<'a> {
                 let number = self.context.new_file_number();
                 let path = name::blob(directory, number);
                 self.created_paths.push(path.clone());
-                let (compression, budget) = (self.compression, cache.budget());
+                let (format, budget) =
+                    ((*self.context.format_version.lock(), self.compression), cache.budget());
                 let writer =
-                    BlobWriter::create(disk, &path, number.0, compression, self.is_direct, budget);
+                    BlobWriter::create(disk, &path, number.0, format, self.is_direct, budget);
                 let run = self.uncompressed_run.load(Ordering::Relaxed);
-                Ok(empty.insert(writer?.continue_run(run)))
+                Ok(empty.insert(writer?.continue_run(run).with_meter(self.meter.clone())))
             }
         }
     }

@@ -14,6 +14,7 @@ use crate::base::key::SequenceNumber;
 use crate::base::limits::{IO_ALIGN, LEVEL_COUNT};
 use crate::base::range_tombstones::RangeTombstones;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
+use crate::file::table_writer::SpaceMeter;
 use crate::format::table_info::TableInfo;
 use crate::job::blob_input::BlobInput;
 use crate::job::counters::JobStats;
@@ -56,12 +57,14 @@ pub struct CompactionResult {
 ///
 /// # Errors
 /// Returns [`Error::Corruption`](crate::Error::Corruption) if an input is corrupt,
-/// [`Error::Closed`](crate::Error::Closed) if the database is closing, or an I/O error.
+/// [`Error::Closed`](crate::Error::Closed) if the database is closing,
+/// [`Error::NoSpace`](crate::Error::NoSpace) if `meter` refuses a write, or an I/O error.
 pub fn compact(
     context: &JobContext,
     plan: &CompactionPlan,
     snapshots: Vec<SequenceNumber>,
     filter: Option<Arc<dyn CompactionFilter>>,
+    meter: Arc<dyn SpaceMeter>,
     on_tick: &dyn Fn(),
 ) -> Result<CompactionResult> {
     let oldest_snapshot = snapshots.iter().copied().min().unwrap_or(SequenceNumber::MAX);
@@ -90,6 +93,7 @@ pub fn compact(
     };
     let output = Output::new(context, plan.keyspace, plan.output_level, &plan.options);
     let mut output = output
+        .metered(meter)
         .warm_cache(is_hot(plan))
         .applied_sequence(retain.applied_up_to(tombstones_known_up_to));
     let mut splitter = OutputSplitter::new(plan);

@@ -12,9 +12,11 @@ use crate::format::table_info::TableInfo;
 use crate::job::blob_input::BlobInput;
 use crate::job::counters::JobStats;
 use crate::job::filter_runner::FilterRunner;
+use crate::job::new_tables::separates_values;
 use crate::job::output::{JobContext, Output};
 use crate::job::retain::Retain;
 use crate::job::rewrite::{Hooks, UserCallbacks, rewrite};
+use crate::job::space;
 use crate::mem::memtable::Memtable;
 use crate::version::tables::Version;
 use std::sync::Arc;
@@ -38,6 +40,20 @@ pub(crate) fn operator_without_ttl(
     version: &Version,
 ) -> Option<Arc<dyn MergeOperator>> {
     version.merge_operator().filter(|_| options.ttl.is_none()).cloned()
+}
+
+/// Returns the options for the flush of `memtable`, in a database with `keyspace_count` keyspaces
+/// whose new files have at most `step_bytes`.
+pub(crate) fn flush_options(
+    options: &KeyspaceOptions,
+    memtable: &Memtable,
+    step_bytes: u64,
+    keyspace_count: usize,
+) -> KeyspaceOptions {
+    // One large batch can fill a memtable with more values than a blob file should hold.
+    let mut options = space::scale(options, step_bytes).into_owned();
+    options.blob_min_bytes.take_if(|_| !separates_values(memtable.data_bytes(), keyspace_count));
+    options
 }
 
 /// Writes `memtable` to L0 tables. Merge operands are combined with `operator`, if there is one.

@@ -14,6 +14,7 @@ pub(crate) mod fan_in;
 pub mod filter_runner;
 pub mod flush;
 pub mod ingest_level;
+pub mod new_tables;
 pub mod operands;
 pub mod output;
 pub mod pick;

@@ -10,6 +10,9 @@ use std::sync::Arc;
 /// Number of buffered operands at which a partial merge is attempted to limit memory usage.
 const COMBINE_THRESHOLD: usize = 4096;
 
+/// The memtable space of an entry in addition to its key and value, at the least.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+
 /// The merge operands of one key, newest first, in the order in which a job reads them.
 #[derive(Debug)]
 pub struct OperandBuffer {
@@ -17,12 +20,21 @@ pub struct OperandBuffer {
     buffered: Vec<(Tag, Vec<u8>)>,
     /// Operand count at which to attempt the next partial merge. It doubles if the attempt fails.
     combine_at: usize,
+    /// The largest size of a merged result, without its base value.
+    result_bytes_max: usize,
+    may_grow: bool,
 }
 
 impl OperandBuffer {
-    /// Creates an empty buffer.
-    pub fn new(operator: Option<Arc<dyn MergeOperator>>) -> OperandBuffer {
-        OperandBuffer { operator, buffered: Vec::new(), combine_at: COMBINE_THRESHOLD }
+    /// Creates an empty buffer. Unless `may_grow` is set, operands stay unmerged if their result
+    /// would take more space than they do. A flush has only that much reserved, and must not fail.
+    pub fn new(operator: Option<Arc<dyn MergeOperator>>, may_grow: bool) -> OperandBuffer {
+        let (buffered, combine_at) = (Vec::new(), COMBINE_THRESHOLD);
+        OperandBuffer { operator, buffered, combine_at, result_bytes_max: 0, may_grow }
+    }
+
+    fn fits(&self, result: &[u8], base: Option<&[u8]>) -> bool {
+        self.may_grow || result.len() <= self.result_bytes_max + base.map_or(0, <[u8]>::len)
     }
 
     /// Returns true if no operands are buffered.
@@ -34,6 +46,7 @@ impl OperandBuffer {
     /// Adds an operand, which must be older than those already buffered.
     pub fn push(&mut self, key: &[u8], tag: Tag, operand: &[u8]) {
         self.buffered.push((tag, operand.to_vec()));
+        self.result_bytes_max += operand.len() + ENTRY_OVERHEAD_BYTES;
         if self.buffered.len() >= self.combine_at {
             self.combine(key);
             self.combine_at = COMBINE_THRESHOLD.max(2 * self.buffered.len());
@@ -48,6 +61,7 @@ impl OperandBuffer {
         let Some(operator) = &self.operator else { return };
         if self.buffered.len() > 1
             && let Some(combined) = partial_merge(&**operator, key, &self.oldest_first())
+            && self.fits(&combined, None)
         {
             let newest_tag = self.buffered[0].0;
             self.buffered.clear();
@@ -56,8 +70,8 @@ impl OperandBuffer {
     }
 
     /// Applies the operands to `base` and clears the buffer. Returns the result as a put with the
-    /// sequence number of the newest operand. If the operator fails, returns `None` and keeps the
-    /// operands.
+    /// sequence number of the newest operand. If the operator fails or its result is too large,
+    /// returns `None` and keeps the operands.
     pub fn take_value(
         &mut self,
         key: &[u8],
@@ -65,6 +79,7 @@ impl OperandBuffer {
     ) -> Result<Option<(Tag, Vec<u8>)>> {
         let newest_tag = self.buffered[0].0;
         match full_merge(self.operator.as_deref(), key, base, &self.oldest_first()) {
+            Ok(value) if !self.fits(&value, base) => Ok(None),
             Ok(value) => {
                 self.clear();
                 Ok(Some((Tag::new(newest_tag.sequence(), Kind::Put), value)))
@@ -90,6 +105,6 @@ impl OperandBuffer {
 
     fn clear(&mut self) {
         self.buffered.clear();
-        self.combine_at = COMBINE_THRESHOLD;
+        (self.combine_at, self.result_bytes_max) = (COMBINE_THRESHOLD, 0);
     }
 }

@@ -2,12 +2,14 @@
 //! fails. Also defines the context shared by all jobs.
 
 use crate::base::error::{Error, IoContext, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::options::{Compression, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::file::name;
-use crate::file::table_writer::{TableSpec, TableWriter};
+use crate::file::table_writer::{SpaceMeter, TableSpec, TableWriter};
 use crate::format::blob::BlobPointer;
 use crate::format::table_info::{BlobReference, TableInfo};
 use crate::io::Disk;
@@ -42,6 +44,8 @@ pub struct JobContext {
     /// The number of uncompressed values at the end of each keyspace's latest blob files. It is
     /// only a hint, so keyspaces whose ids are equal modulo the length share an entry.
     pub uncompressed_runs: [AtomicU64; 32],
+    /// The format version in which jobs write their files.
+    pub format_version: Mutex<FormatVersion>,
     /// The next unused file number.
     pub next_file_number: AtomicU64,
     /// Set when the database starts closing, so that long jobs abort.
@@ -115,6 +119,17 @@ impl<'a> Output<'a> {
     pub(crate) fn direct(mut self, is_direct: bool) -> Output<'a> {
         self.blobs.is_direct = is_direct;
         self
+    }
+
+    /// Limits the disk space of the files.
+    pub(super) fn metered(mut self, meter: Arc<dyn SpaceMeter>) -> Output<'a> {
+        self.blobs.meter = Some(meter);
+        self
+    }
+
+    /// Returns true if the job stops before its files exceed the disk space that it may take.
+    pub(super) fn is_metered(&self) -> bool {
+        self.blobs.meter.is_some()
     }
 
     /// Sets whether blocks are inserted into the block cache as they are written.
@@ -272,6 +287,7 @@ impl<'a> Output<'a> {
         (spec.direct, spec.applied) = (self.blobs.is_direct, self.applied_sequence);
         self.created_paths.push(path.clone());
         let mut writer = TableWriter::create(&self.context.disk, &path, spec)?;
+        writer.set_meter(self.blobs.meter.clone());
         writer.charge_to(self.context.cache.budget());
         if self.warm_cache {
             writer.cache_blocks_in(Arc::clone(&self.context.cache));

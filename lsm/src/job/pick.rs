@@ -33,6 +33,7 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
 use crate::job::fan_in::mergeable_count;
+use crate::job::new_tables::separates_values;
 use crate::job::reclaim::{self, Effort};
 use crate::job::space::{self, Room};
 use crate::version::table::Table;
@@ -89,6 +90,8 @@ pub struct PickContext {
     pub table_metadata_bytes_max: u64,
     /// The memory that a compaction may use for the buffers of its L0 inputs.
     pub merge_bytes_max: u64,
+    /// The number of keyspaces in the database.
+    pub keyspace_count: usize,
 }
 
 /// Picks the compactions of one keyspace.
@@ -162,6 +165,10 @@ impl<'a> Picker<'a> {
             let table_count = ((bytes + options.table_bytes / 4 * 3) / options.table_bytes).max(1);
             options.table_bytes = options.table_bytes.max(bytes / table_count);
         }
+        let value_bytes =
+            inputs.iter().map(|(_, it)| it.info().raw_value_bytes + it.info().blob_bytes);
+        let is_large = separates_values(value_bytes.sum(), self.context.keyspace_count);
+        options.blob_min_bytes.take_if(|_| !is_large);
         CompactionPlan {
             keyspace: self.keyspace,
             output_level,
@@ -256,7 +263,8 @@ fn tombstones_to_apply(version: &Version, context: PickContext) -> Option<Sequen
 
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
 /// score is raised to 1 if the level has tombstone-dense tables that slow scans down, if writes are
-/// idle and the level is oversized, or if L0 has more tables than one compaction can merge.
+/// idle and the level is oversized, or if L0 has more tables than one compaction can merge, or
+/// tiny ones.
 fn adjusted_scores(
     version: &Version,
     options: &KeyspaceOptions,
@@ -270,6 +278,9 @@ fn adjusted_scores(
     }
     let level0 = version.level(0).tables();
     if mergeable_count(level0, options, context.merge_bytes_max) < level0.len() {
+        scores[0] = scores[0].max(1.0);
+    }
+    if small_files::wastes_blocks(version, options, context) {
         scores[0] = scores[0].max(1.0);
     }
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1) {
@@ -330,6 +341,7 @@ mod tests {
             reads_active: true,
             writes_idle: false,
             merge_bytes_max: u64::MAX,
+            keyspace_count: 1,
             effort: Effort::Routine,
             reclaim_file_number: 0,
             room: Room::UNLIMITED,

@@ -22,6 +22,9 @@
 //! compaction filter, because the values that it replaces would raise measure 4. Dictionaries
 //! consist of ordinary values, so they neither create garbage nor start a job.
 //!
+//! A compaction whose output outgrows the capacity is abandoned. That at least doubles the estimate
+//! for its inputs, and a plan is picked only if its estimate fits.
+//!
 //! A manual compaction also rewrites the tables that are older than itself, once and then once per
 //! batch of blob files. TTL expiry adds a range tombstone only for newly expired entries, and a
 //! flush needs a memtable with writes.

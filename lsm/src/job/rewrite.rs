@@ -70,7 +70,7 @@ pub fn rewrite(
 ) -> Result<()> {
     let mut last_key: Vec<u8> = Vec::new();
     let UserCallbacks { operator, filter, blobs } = callbacks;
-    let mut operands = OperandBuffer::new(operator);
+    let mut operands = OperandBuffer::new(operator, output.is_metered());
     let (mut bytes_since_pause, mut counted_blob_bytes) = (0, 0);
     let mut permit: Option<BytePermit<'_>> = None;
     cursor.seek_to_first()?;

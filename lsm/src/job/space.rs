@@ -20,13 +20,18 @@
 //! tables and memtables shrink so that the reserve for them stays at 1/16 of the capacity. The
 //! reserve grows while there are larger files, as after an ingest or when the disk has shrunk.
 
+pub use crate::base::disk_blocks::DISK_BLOCK_BYTES;
+
 use crate::base::options::KeyspaceOptions;
+use crate::job::new_tables::{self, TableCounts};
 use crate::version::garbage::DataSize;
 use std::borrow::Cow;
 
 const MIB: u64 = 1 << 20;
 /// Tables and memtables are at most the capacity divided by this.
 const STEP_DIVISOR: u64 = 64;
+/// Memtables that are flushed to many tables are at most the capacity divided by this.
+const CROWDED_MEMTABLE_DIVISOR: u64 = 8;
 /// The smallest size to which they shrink.
 const STEP_BYTES_MIN: u64 = 16 << 10;
 /// The reserve holds this many tables: 2 for a compaction step, and the rest for deletes, marked
@@ -42,8 +47,6 @@ const RESERVE_BYTES_MIN: u64 = 256 << 10;
 pub const RESERVE_FLOOR_BYTES_MAX: u64 = MIB;
 /// The reserve has room for a compaction step of up to the capacity divided by this.
 const LARGE_STEP_DIVISOR: u64 = 4;
-/// The disk space of the smallest file, on common file systems.
-pub const DISK_BLOCK_BYTES: u64 = 4096;
 /// The WAL preallocates up to this much at once, for the current segment and a spare one.
 const WAL_PREALLOCATION_BYTES: u64 = 8 * MIB;
 /// The reserve is at least the data divided by this. Collecting blob files rewrites every table of
@@ -81,6 +84,8 @@ pub struct Usage {
     pub compaction_bytes: u64,
     /// The space that the flush of the active memtables will take.
     pub active_bytes: u64,
+    /// The tables that that flush will write.
+    pub active_tables: TableCounts,
     /// The size of a memtable.
     pub memtable_bytes: u64,
     /// The largest table size of any keyspace.
@@ -88,9 +93,9 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the size of the database's files, without the outputs of running jobs.
+    /// Returns the disk space of the database's files, without the outputs of running jobs.
     pub fn file_bytes(&self) -> u64 {
-        self.data.file_bytes + self.overhead_bytes + self.retained_bytes
+        self.data.file_bytes + self.data.padding_bytes + self.overhead_bytes + self.retained_bytes
     }
 
     /// Returns the size of the files once all committed space is taken.
@@ -227,6 +232,11 @@ impl Margin {
         self.headroom_bytes < bytes as i64
     }
 
+    /// Returns by how much the limit is exceeded.
+    pub fn excess_bytes(&self) -> u64 {
+        (-self.headroom_bytes).saturating_sub_unsigned(self.reserve_bytes).max(0) as u64
+    }
+
     /// Returns the headroom plus the unused part of the reserve.
     pub fn available_bytes(&self) -> u64 {
         self.reserve_bytes.saturating_add_signed(self.headroom_bytes)
@@ -337,7 +347,16 @@ impl Assessment {
         let target_share = self.usage.committed_bytes().max(TARGET_BYTES_MIN) / 32;
         let usual_bytes = self.step_bytes.min(self.usage.blob_memtable_bytes().unwrap_or(u64::MAX));
         let bytes = if is_near_target { usual_bytes.min(target_share) } else { usual_bytes };
+        // Early flushes of many keyspaces would write a file for every few bytes.
+        let bytes_min = new_tables::flush_bytes_min(self.usage.active_tables.written);
+        let bytes = bytes.max(bytes_min.min(self.capacity_bytes / CROWDED_MEMTABLE_DIVISOR));
         (bytes < self.usage.memtable_bytes).then_some(bytes)
+    }
+
+    /// Returns the space into which compactions may grow beyond their estimates. Writers keep the
+    /// part of the headroom that their credit can cover.
+    pub fn growth_bytes(&self) -> u64 {
+        self.capacity.available_bytes() - self.capacity.headroom_bytes.max(0) as u64 / 4
     }
 
     /// Returns the most that the reserve grows by for new tables of `total_bytes`, of which

@@ -85,6 +85,7 @@ pub struct Memtable {
     tombstone_count: AtomicU64,
     operand_count: AtomicU64,
     data_bytes: AtomicU64,
+    longest_key_bytes: AtomicU64,
 }
 
 impl Memtable {
@@ -109,6 +110,7 @@ impl Memtable {
             tombstone_count: AtomicU64::new(0),
             operand_count: AtomicU64::new(0),
             data_bytes: AtomicU64::new(0),
+            longest_key_bytes: AtomicU64::new(0),
         }
     }
 
@@ -136,6 +138,9 @@ impl Memtable {
         if offset.is_some() {
             let bytes = (key.len() + value.len()) as u64;
             add_to_counter(&self.data_bytes, bytes);
+            if key.len() as u64 > self.longest_key_bytes() {
+                self.longest_key_bytes.store(key.len() as u64, Ordering::Relaxed);
+            }
             self.newest_sequence.store(tag.sequence(), Ordering::Relaxed);
             match tag.kind() {
                 Kind::Delete => add_to_counter(&self.tombstone_count, 1),
@@ -144,6 +149,12 @@ impl Memtable {
             }
         }
         offset
+    }
+
+    /// Returns the length of the longest key that was inserted.
+    #[inline]
+    pub(crate) fn longest_key_bytes(&self) -> u64 {
+        self.longest_key_bytes.load(Ordering::Relaxed)
     }
 
     /// Deletes the keys in `start..end`. An empty `end` means no upper bound. The caller must be

@@ -10,6 +10,7 @@
 //!    version that contains it has been dropped.
 
 use crate::base::cache_only::check_may_read;
+use crate::base::disk_blocks::allocated_blob_bytes;
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
@@ -110,7 +111,9 @@ impl BlobFile {
     /// Marks the file as removed, so that it is deleted after the last reference is dropped.
     pub fn mark_obsolete(&self) {
         if !self.obsolete.swap(true, Ordering::Release) {
-            self.context.obsolete_bytes.fetch_add(self.file_bytes, Ordering::Relaxed);
+            self.context
+                .obsolete_bytes
+                .fetch_add(allocated_blob_bytes(self.file_bytes), Ordering::Relaxed);
         }
     }
 }
@@ -134,7 +137,7 @@ impl Drop for BlobFile {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
             let file = ObsoleteFile::Blob(self.number, self.reader.take());
-            self.context.queue_deletion(file, self.file_bytes);
+            self.context.queue_deletion(file, allocated_blob_bytes(self.file_bytes));
         }
     }
 }

@@ -8,6 +8,7 @@
 //! - Versions that were kept for snapshots that no longer exist.
 //! - Values in blob files that no table refers to. Their size is known exactly.
 
+use crate::base::disk_blocks::{allocated_blob_bytes, allocated_bytes};
 use crate::base::error::Result;
 use crate::base::key::SequenceNumber;
 use crate::base::range_tombstones::RangeTombstones;
@@ -22,6 +23,8 @@ use std::sync::Arc;
 pub struct DataSize {
     /// The size of the tables and blob files.
     pub file_bytes: u64,
+    /// The disk space that they take in addition, because it comes in blocks.
+    pub padding_bytes: u64,
     /// The part of `file_bytes` that is in blob files.
     pub blob_bytes: u64,
     /// The estimated part of `file_bytes` that compactions can free.
@@ -39,6 +42,7 @@ impl std::iter::Sum for DataSize {
     fn sum<I: Iterator<Item = DataSize>>(sizes: I) -> DataSize {
         sizes.fold(DataSize::default(), |sum, size| DataSize {
             file_bytes: sum.file_bytes + size.file_bytes,
+            padding_bytes: sum.padding_bytes + size.padding_bytes,
             blob_bytes: sum.blob_bytes + size.blob_bytes,
             garbage_bytes: sum.garbage_bytes + size.garbage_bytes,
             live_bytes: sum.live_bytes.saturating_add(size.live_bytes),
@@ -51,6 +55,7 @@ impl std::iter::Sum for DataSize {
 /// The sums over a version's tables that do not change.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TableSums {
+    padding_bytes: u64,
     hidden_bytes: u64,
     uncompressed_bytes: u64,
     largest_step_bytes: u64,
@@ -78,6 +83,7 @@ impl Version {
         let live_share = (bytes - dead_bytes) as f64 / bytes.max(1) as f64;
         DataSize {
             file_bytes: bytes + unreferenced_bytes,
+            padding_bytes: sums.padding_bytes,
             blob_bytes: self.blob_files().file_bytes(),
             garbage_bytes: dead_bytes + unreferenced_bytes,
             live_bytes: (sums.uncompressed_bytes as f64 * live_share) as u64,
@@ -90,8 +96,12 @@ impl Version {
         let mut sums = TableSums::default();
         let blob_sizes = self.blob_files().files().iter().map(|usage| usage.live_bytes);
         let (mut largest_bytes, mut partner_bytes) = (0, blob_sizes.max().unwrap_or(0));
+        for bytes in self.blob_files().files().iter().map(|usage| usage.file.file_bytes()) {
+            sums.padding_bytes += allocated_blob_bytes(bytes) - bytes;
+        }
         for (level, table) in self.tables() {
             let info = table.info();
+            sums.padding_bytes += allocated_bytes(info.file_bytes) - info.file_bytes;
             let uncompressed_bytes = info.sample.uncompressed_bytes.max(info.total_bytes());
             sums.uncompressed_bytes = sums.uncompressed_bytes.saturating_add(uncompressed_bytes);
             sums.hidden_bytes = sums.hidden_bytes.saturating_add(self.hidden_by(level, table));

@@ -21,7 +21,7 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::merge::MergeOperators;
 use crate::base::range_tombstones::RangeTombstone;
-use crate::file::manifest::ManifestWriter;
+use crate::file::manifest::{ManifestPosition, ManifestWriter};
 use crate::file::name;
 use crate::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use crate::mem::budget::{Charge, MemoryCategory};
@@ -64,6 +64,8 @@ pub struct VersionSet {
     /// Memory budget reservation for all range tombstones.
     range_tombstone_charge: Charge,
     is_recovering: bool,
+    /// The last edit of the manifest from which the set was recovered.
+    recovered_position: Option<ManifestPosition>,
     writer: Option<ManifestWriter>,
     snapshot_bytes: u64,
     manifest_path: PathBuf,
@@ -105,6 +107,7 @@ impl VersionSet {
             ingest_generation: 0,
             range_tombstone_charge,
             is_recovering: false,
+            recovered_position: None,
             writer: None,
             snapshot_bytes: 0,
             manifest_path,

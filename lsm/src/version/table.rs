@@ -9,8 +9,10 @@
 //!    [`TableContext::delete_next_obsolete`].
 
 use crate::base::cache_only::check_may_read;
+use crate::base::disk_blocks::allocated_bytes;
 use crate::base::error::{Error, Result};
-use crate::base::key::{FileNumber, abbreviated_key};
+use crate::base::key::{FileNumber, SequenceNumber, abbreviated_key};
+use crate::base::range_tombstones::RangeTombstones;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::file::blob::BlobReader;
@@ -120,6 +122,7 @@ pub struct Table {
     drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
     split_limit_bytes: AtomicU64,
+    growth_factor: AtomicU64,
     obsolete: AtomicBool,
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
@@ -148,6 +151,7 @@ impl Table {
             drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
             split_limit_bytes: AtomicU64::new(0),
+            growth_factor: AtomicU64::new(1),
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
             hidden_bytes: OnceLock::new(),
@@ -346,6 +350,24 @@ impl Table {
         table_bytes / 2 < self.split_limit_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the oldest snapshot from which `tombstones` delete every entry of the table.
+    pub(crate) fn covered_since(&self, tombstones: &RangeTombstones) -> Option<SequenceNumber> {
+        let info = &self.info;
+        // Entries with zeroed sequence numbers are newer than every applied range tombstone.
+        let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
+        let newest = info.sequence_max.max(zeroed_bound);
+        tombstones.fully_covered_since(&info.smallest, &info.largest, newest)
+    }
+
+    /// Returns how many times its size a rewrite of the table is expected to write.
+    pub(crate) fn growth_factor(&self) -> u64 {
+        self.growth_factor.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_growth_factor(&self, factor: u64) {
+        self.growth_factor.store(factor, Ordering::Relaxed);
+    }
+
     /// Reserves the table for a compaction. Returns false if it is already reserved.
     pub fn try_reserve(&self) -> bool {
         !self.busy.swap(true, Ordering::Relaxed)
@@ -365,7 +387,9 @@ impl Table {
     /// reference is dropped.
     pub fn mark_obsolete(&self) {
         if !self.obsolete.swap(true, Ordering::Release) {
-            self.context.obsolete_bytes.fetch_add(self.info.file_bytes, Ordering::Relaxed);
+            self.context
+                .obsolete_bytes
+                .fetch_add(allocated_bytes(self.info.file_bytes), Ordering::Relaxed);
         }
     }
 }
@@ -374,7 +398,7 @@ impl Drop for Table {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
             let deletion = ObsoleteFile::Table(self.number(), self.reader.take());
-            self.context.queue_deletion(deletion, self.info.file_bytes);
+            self.context.queue_deletion(deletion, allocated_bytes(self.info.file_bytes));
         }
     }
 }

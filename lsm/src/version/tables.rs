@@ -236,16 +236,7 @@ impl Version {
             let mut covered_tables = Vec::new();
             for (level, tables) in self.levels.iter().enumerate() {
                 for table in tables.tables() {
-                    let info = table.info();
-                    // Entries with zeroed sequence numbers are newer than every applied range
-                    // tombstone.
-                    let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
-                    let newest = info.sequence_max.max(zeroed_bound);
-                    let covered_since = self.range_tombstones.fully_covered_since(
-                        &info.smallest,
-                        &info.largest,
-                        newest,
-                    );
+                    let covered_since = table.covered_since(&self.range_tombstones);
                     let covered_table = |covered_since| CoveredTable {
                         level,
                         table: Arc::clone(table),

@@ -282,7 +282,9 @@ fn describe_orphan(
         Some(FileKind::Blob(number)) if !blob_files.contains_key(&number.0) => {
             Some(format!("{name} (no table refers to it; the next open deletes it)"))
         }
-        Some(FileKind::Manifest(number)) if number != manifest.number => {
+        Some(FileKind::Manifest(number) | FileKind::Mirror(number))
+            if number != manifest.number =>
+        {
             Some(format!("{name} (not the current manifest; the next open deletes it)"))
         }
         Some(FileKind::Changes(first_sequence))

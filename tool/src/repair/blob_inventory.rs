@@ -1,8 +1,7 @@
 //! Finds the blob files that repair can keep, and the tables that it must rewrite because they
 //! point into the others.
 
-use super::inventory::IntactTable;
-use crate::blobs::{ValueReader, blob_name, for_each_entry, referenced_files, verify_file};
+use crate::blobs::{ValueReader, blob_name, referenced_files, verify_file};
 use crate::database::Database;
 use crate::key_text::escape;
 use crate::progress::Progress;
@@ -11,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use treering_lsm::base::key::Tag;
 use treering_lsm::format::blob::BlobPointer;
+use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::{Error, Result};
 
 /// The maximum number of lost values that a plan lists. `lost-values.txt` lists all of them.
@@ -52,6 +52,8 @@ pub(super) struct LostValues {
 pub(super) struct BlobInventory {
     /// The size of each file that passed verification, by number.
     pub(super) intact_files: BTreeMap<u64, u64>,
+    /// The highest format version among those files.
+    pub(super) version_max: u32,
     pub(super) corrupt_files: BTreeMap<u64, Error>,
     /// The tables that point into a corrupt or missing file.
     pub(super) affected_tables: BTreeSet<u64>,
@@ -61,22 +63,26 @@ pub(super) struct BlobInventory {
 }
 
 impl BlobInventory {
-    /// Verifies the blob files `numbers`, and reads every value that `tables` point to.
+    /// Verifies the blob files `numbers`, and reads every value that `tables` point to. Each table
+    /// comes with its keyspace.
     pub(super) fn collect(
         database: &Database,
         numbers: &[u64],
-        tables: &[&IntactTable],
+        tables: &[(u32, &TableInfo)],
     ) -> Result<BlobInventory> {
         let mut inventory = BlobInventory::default();
-        let sizes = referenced_files(tables.iter().map(|table| &table.info));
+        let sizes = referenced_files(tables.iter().map(|(_, info)| *info));
         let file_bytes: u64 = sizes.values().map(|sizes| sizes[0]).sum();
-        let value_bytes: u64 = tables.iter().map(|table| table.info.blob_bytes).sum();
+        let value_bytes: u64 = tables.iter().map(|(_, info)| info.blob_bytes).sum();
         let progress = Progress::new("reading", file_bytes + value_bytes);
         for &number in numbers {
             progress.set_file(&blob_name(number));
             let sizes = sizes.get(&number).map_or(&[][..], Vec::as_slice);
             match verify_file(database, number, sizes) {
-                Ok(check) => drop(inventory.intact_files.insert(number, check.bytes)),
+                Ok(check) => {
+                    inventory.intact_files.insert(number, check.bytes);
+                    inventory.version_max = inventory.version_max.max(check.version);
+                }
                 // A newer release can read this file, so removing it would lose data.
                 Err(error @ Error::NewerFormat { .. }) => return Err(error),
                 Err(error) => drop(inventory.corrupt_files.insert(number, error)),
@@ -84,10 +90,10 @@ impl BlobInventory {
             progress.add(sizes.first().copied().unwrap_or(0));
         }
         let mut values = ValueReader::new(database);
-        for table in tables.iter().filter(|table| table.info.blob_count > 0) {
-            progress.set_file(&format!("{:06}.sst", table.info.table_id));
-            inventory.read_values(database, &mut values, table)?;
-            progress.add(table.info.blob_bytes);
+        for &(keyspace, info) in tables.iter().filter(|(_, info)| info.blob_count > 0) {
+            progress.set_file(&format!("{:06}.sst", info.table_id));
+            inventory.read_values(database, &mut values, keyspace, info)?;
+            progress.add(info.blob_bytes);
         }
         Ok(inventory)
     }
@@ -96,12 +102,12 @@ impl BlobInventory {
         &mut self,
         database: &Database,
         values: &mut ValueReader<'_>,
-        table: &IntactTable,
+        keyspace: u32,
+        info: &TableInfo,
     ) -> Result<()> {
-        let reader = database.open_table_with_info(&table.info)?;
         let mut is_affected = false;
-        let files = self.files_by_table.entry(table.info.table_id).or_default();
-        for_each_entry(&reader, |key, tag, encoded| {
+        let files = self.files_by_table.entry(info.table_id).or_default();
+        database.salvage_table(info, |key, tag, encoded| {
             if !tag.is_blob_pointer() {
                 return Ok(());
             }
@@ -114,7 +120,7 @@ impl BlobInventory {
                     is_affected = true;
                     self.lost_values.count += 1;
                     if self.lost_values.listed.len() < LISTED_VALUES_MAX {
-                        let value = LostValue::new(table.keyspace, key, tag, &error);
+                        let value = LostValue::new(keyspace, key, tag, &error);
                         self.lost_values.listed.push(value);
                     }
                 }
@@ -122,7 +128,7 @@ impl BlobInventory {
             Ok(())
         })?;
         if is_affected {
-            self.affected_tables.insert(table.info.table_id);
+            self.affected_tables.insert(info.table_id);
         }
         Ok(())
     }

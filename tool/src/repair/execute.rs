@@ -32,7 +32,7 @@ use treering_lsm::file::wal::walk;
 use treering_lsm::file::wal::{Wal, WalOptions, WalStart};
 use treering_lsm::format::edit::VersionEdit;
 use treering_lsm::limits::LEVEL_COUNT;
-use treering_lsm::{Error, Result};
+use treering_lsm::{Error, FormatVersion, Result};
 
 /// Maximum number of `lost-<n>` directories in one database.
 const LOST_DIRECTORIES_MAX: u32 = 10_000;
@@ -174,8 +174,9 @@ fn create_lost_directory(database: &Database) -> CommandResult<PathBuf> {
 /// Writes the rewritten and merged tables, and adds them to the plan's edit.
 fn write_tables(database: &Database, plan: &mut Plan, lost_directory: &Path) -> Result<()> {
     let first_number = plan.manifest_number.0 + 1;
+    let version = plan.edit.format_version.unwrap_or(FormatVersion::V3);
     let mut rewriter =
-        Rewriter::new(database, &plan.blobs.intact_files, lost_directory, first_number);
+        Rewriter::new(database, &plan.blobs.intact_files, lost_directory, first_number, version);
     let VersionEdit { keyspaces, added_tables, .. } = &mut plan.edit;
     let options: std::collections::BTreeMap<_, _> =
         keyspaces.iter().map(|record| (record.id, &record.options)).collect();

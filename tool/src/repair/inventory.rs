@@ -12,10 +12,11 @@ use crate::report;
 use crate::state::ManifestState;
 use crate::verify::read_changes;
 use crate::wal::WalFiles;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::manifest::walk;
 use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::file::table_salvage::Salvage;
 use treering_lsm::format::properties::Properties;
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::{Error, FormatVersion, Result};
@@ -26,6 +27,14 @@ pub(super) struct IntactTable {
     pub(super) info: TableInfo,
     pub(super) keyspace: u32,
     pub(super) properties: Properties,
+}
+
+/// A corrupt table, and what can be read of it.
+#[derive(Clone, Debug)]
+pub(super) struct SalvagedTable {
+    pub(super) info: TableInfo,
+    pub(super) keyspace: u32,
+    pub(super) contents: Salvage,
 }
 
 /// Returns true if only the manifest stores the sequence number of the table's entries. The file
@@ -62,6 +71,8 @@ pub(super) struct Inventory {
     manifest_versions: Vec<(bool, FileNumber, u32)>,
     pub(super) tables: Vec<IntactTable>,
     pub(super) corrupt_tables: Vec<(FileNumber, Error)>,
+    /// The tables among `corrupt_tables` that the complete manifest lists, by number.
+    pub(super) salvaged_tables: BTreeMap<u64, SalvagedTable>,
     /// The tables among `corrupt_tables` that are intact, but that no manifest describes and that
     /// need their blob files to be ingested again.
     pub(super) unlisted_tables: Vec<TableInfo>,
@@ -94,13 +105,13 @@ impl Inventory {
             Err(error) => return Err(error),
         };
         let (mut table_numbers, mut change_files) = (Vec::new(), Vec::new());
-        let mut blob_numbers = Vec::new();
+        let (mut blob_numbers, mut manifest_numbers) = (Vec::new(), BTreeSet::new());
         for entry in database.entries()? {
             match entry.kind {
-                Some(FileKind::Manifest(number)) => {
+                Some(FileKind::Manifest(number) | FileKind::Mirror(number)) => {
                     inventory.file_number_max = inventory.file_number_max.max(number.0);
                     inventory.replaced_files.push(entry.name);
-                    inventory.consider_manifest(database, number, current)?;
+                    manifest_numbers.insert(number);
                 }
                 Some(FileKind::Table(number)) => {
                     inventory.file_number_max = inventory.file_number_max.max(number.0);
@@ -119,6 +130,9 @@ impl Inventory {
                 _ => {}
             }
         }
+        for number in manifest_numbers {
+            inventory.consider_manifest(database, number, current)?;
+        }
         inventory.read_tables(database, &table_numbers)?;
         inventory.base_is_complete = inventory.is_base_complete();
         let is_loaded = |table: &&IntactTable| {
@@ -131,10 +145,15 @@ impl Inventory {
                 values of their keys may reappear from there";
             inventory.notes.push(note.to_owned());
         }
-        inventory.blobs =
-            BlobInventory::collect(database, &blob_numbers, &inventory.live_tables())?;
+        inventory.salvage_tables(database)?;
+        let intact = inventory.live_tables().into_iter().map(|it| (it.keyspace, &it.info));
+        let salvaged = inventory.salvaged_tables.values().map(|it| (it.keyspace, &it.info));
+        let sources: Vec<_> = intact.chain(salvaged).collect();
+        inventory.blobs = BlobInventory::collect(database, &blob_numbers, &sources)?;
         // The number of a missing blob file must not be reused either.
-        let referenced = referenced_files(inventory.tables.iter().map(|table| &table.info));
+        let salvaged = inventory.salvaged_tables.values().map(|table| &table.info);
+        let referenced =
+            referenced_files(inventory.tables.iter().map(|it| &it.info).chain(salvaged));
         let referenced_max = referenced.last_key_value().map_or(0, |(number, _)| *number);
         inventory.file_number_max = inventory.file_number_max.max(referenced_max);
         inventory.read_changes(database, change_files)?;
@@ -146,6 +165,22 @@ impl Inventory {
     pub(super) fn format_version(&self) -> Option<FormatVersion> {
         let &(_, _, number) = self.manifest_versions.iter().max()?;
         FormatVersion::from_number(number).or(Some(FormatVersion::V3))
+    }
+
+    /// Reads what is left of the corrupt tables. Only a manifest can tell where they belong.
+    fn salvage_tables(&mut self, database: &Database) -> Result<()> {
+        let Some(base) = self.base.as_ref().filter(|_| self.base_is_complete) else {
+            return Ok(());
+        };
+        for (keyspace, _, info) in base.state.tables() {
+            if self.corrupt_tables.iter().any(|(number, _)| number.0 == info.table_id) {
+                let contents = database.salvage_table(info, |_, _, _| Ok(()))?;
+                let (info, keyspace) = (info.clone(), keyspace.record.id.0);
+                self.salvaged_tables
+                    .insert(info.table_id, SalvagedTable { info, keyspace, contents });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the intact tables whose entries belong in the repaired database.
@@ -186,7 +221,7 @@ impl Inventory {
         number: FileNumber,
         current: Option<(FileNumber, u64)>,
     ) -> Result<()> {
-        let manifest = match Manifest::read(database, number, current) {
+        let manifest = match Manifest::read_with_mirror(database, number, current) {
             Ok(manifest) => manifest,
             Err(error @ Error::Corruption { .. }) => {
                 self.notes.push(report::error_line(&error));

@@ -12,7 +12,8 @@
 //! Guarantees:
 //! 1. The repaired database contains the data of every intact table and WAL record. The exception
 //!    is an ingested table that no manifest describes, which is set aside to be ingested again.
-//!    A corrupt or missing blob file loses only its unreadable values, whose keys are listed.
+//!    A corrupt or missing blob file loses only its unreadable values, whose keys are listed. A
+//!    corrupt table that the manifest lists loses only its unreadable blocks.
 //! 2. No data is deleted. A file is linked into `lost-<n>` before it is removed from the database,
 //!    and an interrupted repair can be run again.
 //! 3. A database that needs no repair is not modified, nor is an unfinished restore or checkpoint.
@@ -35,7 +36,7 @@ use crate::error::{CommandError, CommandResult, Verdict};
 use crate::key_text::escape;
 use crate::report::{self, format_count};
 use blob_inventory::{BlobInventory, LostValues};
-use inventory::Inventory;
+use inventory::{Inventory, SalvagedTable};
 use placement::{Placement, place_tables};
 use rewrite::LOST_VALUES_FILE;
 use serde_json::json;
@@ -44,9 +45,13 @@ use std::io::Write;
 use treering_lsm::FormatVersion;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
+use treering_lsm::file::table_salvage::LostRange;
 use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
 use wal_plan::{WalAction, WalPlan};
+
+/// The maximum number of lost key ranges that a plan lists for one table.
+const LISTED_RANGES_MAX: usize = 100;
 
 /// The changes that a repair will make.
 struct Plan {
@@ -114,11 +119,13 @@ fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan
     let placement = place_tables(database, inventory, &mut notes)?;
     let wal = WalPlan::new(database, inventory, &mut notes)?;
     let format_version = inventory.format_version().unwrap_or_else(|| {
-        // No later version changes a file other than the manifest.
-        let note = "no manifest records the format version, so the database gets version 3; if it \
-            had a higher one, raise it again";
-        notes.push(note.to_owned());
-        FormatVersion::V3
+        let version =
+            FormatVersion::from_number(inventory.blobs.version_max).unwrap_or(FormatVersion::V3);
+        notes.push(format!(
+            "no manifest records the format version, so the database gets version {version}; if it \
+             had a higher one, raise it again"
+        ));
+        version
     });
     let mut edit = VersionEdit {
         format_version: Some(format_version),
@@ -167,6 +174,7 @@ fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan
                 .to_owned(),
         );
     }
+    notes.extend(inventory.salvaged_tables.values().map(describe_salvage));
     let blobs = inventory.blobs.clone();
     if blobs.lost_values.count > 0 {
         notes.push(format!(
@@ -184,6 +192,30 @@ fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan
     let lost_files = inventory.lost_files(&placement);
     let copied_tables = inventory.unlisted_tables.clone();
     Ok(Plan { edit, manifest_number, placement, blobs, copied_tables, wal, lost_files, notes })
+}
+
+/// Returns a note on the entries that a corrupt table has lost.
+fn describe_salvage(SalvagedTable { info, keyspace, contents }: &SalvagedTable) -> String {
+    let lost_count = info.entry_count.saturating_sub(contents.entry_count);
+    let mut note = format!(
+        "table {} in keyspace {keyspace} is corrupt, and loses {lost_count} of {}",
+        info.table_id,
+        format_count(info.entry_count, "entry")
+    );
+    let ranges = contents.lost.iter().take(LISTED_RANGES_MAX).map(|LostRange { after, before }| {
+        let (first, last) =
+            (after.as_ref().unwrap_or(&info.smallest), before.as_ref().unwrap_or(&info.largest));
+        format!("\"{}\" and \"{}\"", escape(first), escape(last))
+    });
+    if !contents.lost.is_empty() {
+        let rest =
+            if contents.lost.len() > LISTED_RANGES_MAX { ", and in later ranges" } else { "" };
+        let ranges = ranges.collect::<Vec<_>>().join(", between ");
+        note += &format!(
+            ", with keys between {ranges}{rest}; older versions of those keys may reappear"
+        );
+    }
+    note
 }
 
 /// Returns the keyspace records. Names and options come from the base manifest where possible.

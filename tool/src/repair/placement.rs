@@ -49,7 +49,7 @@ pub(super) struct PlannedMerge {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Placement {
     pub(super) placed: Vec<(KeyspaceId, u8, TableInfo)>,
-    /// Tables that keep their level, but are rewritten because of their blob files.
+    /// Tables that keep their level, but are rewritten because they or their blob files are corrupt.
     pub(super) rewrites: Vec<(KeyspaceId, u8, TableInfo)>,
     pub(super) merges: Vec<PlannedMerge>,
 }
@@ -77,6 +77,12 @@ pub(super) fn place_tables(
                 let tables =
                     if is_affected(info) { &mut placement.rewrites } else { &mut placement.placed };
                 tables.push((keyspace.record.id, level as u8, info.clone()));
+            } else if inventory
+                .salvaged_tables
+                .get(&info.table_id)
+                .is_some_and(|it| it.contents.entry_count > 0)
+            {
+                placement.rewrites.push((keyspace.record.id, level as u8, info.clone()));
             }
         }
         return Ok(placement);

@@ -20,7 +20,7 @@ use treering_lsm::format::blob::BlobPointer;
 use treering_lsm::format::table_info::{BlobReference, TableInfo};
 use treering_lsm::io::{File, OpenMode, write_full};
 use treering_lsm::limits::LEVEL_COUNT;
-use treering_lsm::{Error, Result};
+use treering_lsm::{Error, FormatVersion, Result};
 
 /// The file in `lost-<n>` that lists the lost values.
 pub(super) const LOST_VALUES_FILE: &str = "lost-values.txt";
@@ -73,6 +73,7 @@ pub(super) struct Rewriter<'a> {
     /// The list of lost values and its length, once there is one.
     lost_values: Option<(Arc<dyn File>, u64)>,
     next_file: u64,
+    version: FormatVersion,
 }
 
 impl<'a> Rewriter<'a> {
@@ -83,12 +84,21 @@ impl<'a> Rewriter<'a> {
         intact_files: &'a BTreeMap<u64, u64>,
         lost_directory: &'a Path,
         next_file: u64,
+        version: FormatVersion,
     ) -> Rewriter<'a> {
         let values = ValueReader::new(database);
-        Rewriter { database, values, intact_files, lost_directory, lost_values: None, next_file }
+        Rewriter {
+            database,
+            values,
+            intact_files,
+            lost_directory,
+            lost_values: None,
+            next_file,
+            version,
+        }
     }
 
-    /// Rewrites a table for the same level, with all of its entries.
+    /// Rewrites a table for the same level, with all of its readable entries.
     pub(super) fn rewrite(
         &mut self,
         (keyspace, level, info): &(KeyspaceId, u8, TableInfo),
@@ -96,8 +106,8 @@ impl<'a> Rewriter<'a> {
     ) -> Result<TableInfo> {
         let mut output = self.create_table(*keyspace, *level, info.applied, options)?;
         output.table.set_snapshot_bytes(info.snapshot_bytes);
-        let input = self.database.open_table_with_info(info)?;
-        for_each_entry(&input, |key, tag, value| self.add(&mut output, key, tag, value))?;
+        let database = self.database;
+        database.salvage_table(info, |key, tag, value| self.add(&mut output, key, tag, value))?;
         output.finish()
     }
 
@@ -223,7 +233,7 @@ impl<'a> Rewriter<'a> {
             empty => {
                 let (number, compression) =
                     (self.new_file_number(), options.compression[LEVEL_COUNT - 1]);
-                empty.insert(self.database.create_blob_file(number, compression)?)
+                empty.insert(self.database.create_blob_file(number, (self.version, compression))?)
             }
         };
         let (pointer, file_bytes) = (file.add(&blob.value)?, file.file_bytes());

@@ -113,7 +113,8 @@ impl WalPlan {
         })?;
         let recycled_end =
             walk_result.holes.iter().filter(|hole| is_recycled(inventory, epoch, hole));
-        let recycled_end = recycled_end.map(|hole| hole.lsns.end).max().unwrap_or(from.lsn);
+        let recycled_end =
+            recycled_end.map(|hole| frame_ceil(hole.lsns.end)).max().unwrap_or(from.lsn);
         let from = WalStart { epoch, lsn: recycled_end };
         let skipped_count = summaries
             .iter()

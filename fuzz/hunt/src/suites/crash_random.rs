@@ -12,12 +12,16 @@
 //! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
 //! That keyspace is occasionally dropped and recreated. In 3 cases of 4, values are stored in blob
 //! files, whose options also change.
+//!
+//! Some cases leave out a random half of the operations. Every case ends with a load of a random
+//! shape, after which the database must settle.
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{
     BLOB_FLUSHES, BLOB_RELOCATIONS, BlobOptions, Change, ChangeKind, Contents, ExpiringKeyspace,
-    History, KEYSPACE_NAMES, ScratchDir, WritePath, contents, count_blob_jobs, ingestible_changes,
-    open, other_keyspace_options, random_commit, random_keyspace_options, tiny_options,
+    History, KEYSPACE_NAMES, ScratchDir, WritePath, check_settling, contents, count_blob_jobs,
+    ingestible_changes, open, other_keyspace_options, random_commit, random_keyspace_options,
+    swarm_weights, tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -51,6 +55,9 @@ const EXPIRING_ONE_IN: u64 = 3;
 const LARGE_VALUE_COUNT: usize = 8;
 const LARGE_VALUE_BYTES: usize = 3_000;
 const LARGE_KEY_COUNT: u64 = 300;
+
+/// The size of the load that ends a case.
+const SHAPE_BYTES: u64 = 512 << 10;
 
 /// The kind of a random operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -91,6 +98,7 @@ struct CaseParameters {
     /// The maximum number of operations per cycle.
     operation_count: usize,
     has_blob_files: bool,
+    weights: [(OperationKind, u64); WEIGHTS.len()],
 }
 
 fn random_blob_options(random: &mut Random, has_blob_files: bool) -> BlobOptions {
@@ -109,13 +117,15 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     db.create_keyspace("other", other).map_err(|error| error.to_string())?;
     drop(db);
     let operation_count = if random.one_in(8) { 4_000 } else { 400 };
-    let parameters = CaseParameters { operation_count, has_blob_files };
+    let parameters =
+        CaseParameters { operation_count, has_blob_files, weights: swarm_weights(seed, WEIGHTS) };
     for cycle in 0..CYCLE_COUNT {
         disk = run_cycle(disk, &mut random, &mut history, &mut expiring, parameters, counters)
             .map_err(|failure| format!("cycle {cycle}: {failure}"))?;
     }
     let db = expiring.open(&disk).map_err(|error| format!("final open failed: {error}"))?;
     expiring.check_all_expired(&db)?;
+    check_settling(&disk, &options, (seed, SHAPE_BYTES), counters)?;
     Ok(CaseStatus::Passed)
 }
 
@@ -126,7 +136,7 @@ fn run_cycle(
     random: &mut Random,
     history: &mut History,
     expiring: &mut ExpiringKeyspace,
-    CaseParameters { operation_count, has_blob_files }: CaseParameters,
+    CaseParameters { operation_count, has_blob_files, weights }: CaseParameters,
     counters: &mut Counters,
 ) -> Result<SimDisk, TestFailure> {
     let db = expiring.open(&disk).map_err(|error| format!("open failed: {error}"))?;
@@ -135,7 +145,7 @@ fn run_cycle(
     disk.cut_power_at(disk.io_count() + ios_until_failure);
     let mut cycle = Cycle { disk: &disk, db: &db, history, expiring, random, has_blob_files };
     for _ in 0..operation_count {
-        let kind = cycle.random.weighted(&WEIGHTS);
+        let kind = cycle.random.weighted(&weights);
         match cycle.execute(kind) {
             Ok(()) => counters.record(kind.counter_name(), 1),
             Err(_) if disk.power_is_cut() => break,

@@ -69,10 +69,16 @@ pub(super) fn tolerated_reason(
         }
         // The file is orphaned. The next open deletes or reuses it.
         (Call::Remove, _) => Some("remove"),
+        // A dictionary that cannot be read is rebuilt from the file's parity.
+        (Call::Read, Some(FileKind::Blob(_))) if next == Some((Call::Size, error.file)) => {
+            Some("parity")
+        }
         // After a failed read-ahead, the engine reads only the value that it needs.
         (Call::Read, Some(FileKind::Blob(_))) if next == Some((Call::Read, error.file)) => {
             Some("read_ahead")
         }
+        // Only repair reads the manifest's mirror, and a failed write is repeated.
+        (_, Some(FileKind::Mirror(_))) => Some("mirror"),
         // The ballast file is optional.
         (_, Some(FileKind::Ballast)) => Some("ballast"),
         // The free space check is retried later.
@@ -102,7 +108,12 @@ pub(super) fn tolerated_reason(
         }
         (Call::SyncDirectory, _)
             if kind == InjectionKind::Enospc
-                && matches!(error.previous, Some((Call::Write, Some(FileKind::Manifest(_))))) =>
+                && matches!(
+                    error.previous,
+                    Some(
+                        (Call::Write, Some(FileKind::Manifest(_))) | (_, Some(FileKind::Mirror(_)))
+                    )
+                ) =>
         {
             Some("manifest_full")
         }
@@ -117,6 +128,7 @@ pub(super) fn consequence(error: InjectedError, kind: InjectionKind) -> Conseque
     let is_data_file = matches!(error.file, Some(FileKind::Table(_) | FileKind::Blob(_)));
     let is_disk_full = kind == InjectionKind::Enospc;
     match error.call {
+        _ if matches!(error.file, Some(FileKind::Mirror(_))) => Consequence::None,
         Call::Sync | Call::CheckWriteback if is_wal_or_manifest => Consequence::MustPoison,
         Call::Write | Call::Sync if error.file == Some(FileKind::Temporary) && !is_disk_full => {
             Consequence::MustPoison

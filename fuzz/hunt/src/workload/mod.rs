@@ -25,7 +25,10 @@ mod reopened;
 mod scratch_dir;
 mod script;
 mod script_runner;
+mod settle;
+mod shape;
 mod shared_words;
+mod swarm;
 mod write_path;
 
 pub use blobs::{BLOB_FLUSHES, BLOB_RELOCATIONS, BlobOptions, count_blob_jobs};
@@ -61,5 +64,7 @@ pub use reopened::check_reopened;
 pub use scratch_dir::{ScratchDir, ingestible_changes};
 pub use script::{SCRIPT_KEYSPACES, ScriptBuilder, Step};
 pub use script_runner::ScriptRunner;
+pub use settle::check_settling;
 pub use shared_words::SharedWords;
+pub use swarm::swarm_weights;
 pub use write_path::WritePath;

@@ -1,5 +1,5 @@
 //! Checks that a closed database has no orphaned files. Its directory may contain only the tables
-//! and blob files in its manifest, one manifest, a few WAL segments, and the files that every
+//! and blob files in its manifest, one manifest and its mirror, a few WAL segments, and the files that every
 //! database has.
 
 #![allow(clippy::disallowed_methods, reason = "inspects the directory independently of the engine")]
@@ -8,8 +8,12 @@ use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
+use treering_lsm::file::blob;
 use treering_lsm::file::name::{FileKind, parse};
 use treering_lsm::format::blob::HEADER_BYTES;
+use treering_lsm::io::Disk;
+use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::{KeyspaceStats, Stats};
 
 /// The maximum number of WAL segments in a closed database, including those kept for reuse.
@@ -22,6 +26,7 @@ const SEGMENTS_MAX: usize = 8;
 /// Fails if a file is unexpected or missing.
 pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailure> {
     let to_failure = |error: std::io::Error| format!("{}: {error}", directory.display());
+    let disk: Arc<dyn Disk> = Arc::new(PosixDisk::new());
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let (mut bytes, mut table_bytes, mut blob_bytes) = (0, 0, 0);
     for entry in fs::read_dir(directory).map_err(to_failure)? {
@@ -30,8 +35,10 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailu
         bytes += size;
         let name = entry.file_name().to_string_lossy().into_owned();
         let kind = match parse(&name) {
-            Some(FileKind::Blob(_)) => {
-                blob_bytes += size;
+            Some(FileKind::Blob(number)) => {
+                // The manifest does not count the parity record.
+                let check = blob::verify(&disk, &entry.path(), number.0);
+                blob_bytes += check.map_err(|error| error.to_string())?.bytes;
                 "blob"
             }
             Some(FileKind::Table(_)) => {
@@ -40,6 +47,7 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailu
             }
             Some(FileKind::Wal(_)) => "segment",
             Some(FileKind::Manifest(_)) => "manifest",
+            Some(FileKind::Mirror(_)) => "mirror",
             Some(FileKind::Lock | FileKind::Current | FileKind::Ring | FileKind::Ballast) => {
                 "other"
             }
@@ -77,7 +85,7 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailu
             count("table")
         ));
     }
-    if count("manifest") != 1 || count("segment") > SEGMENTS_MAX {
+    if count("manifest") != 1 || count("mirror") > 1 || count("segment") > SEGMENTS_MAX {
         return Err(format!("unexpected numbers of files: {counts:?}"));
     }
     Ok(bytes)

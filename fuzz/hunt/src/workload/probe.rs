@@ -127,6 +127,8 @@ impl CallLog {
         let Some(file) = target.filter(|file| self.failed_files.contains(file)) else { return };
         let is_wal_or_manifest = matches!(file, FileKind::Wal(_) | FileKind::Manifest(_));
         let is_forbidden = match call {
+            // The mirror promises nothing, so its calls may be repeated.
+            _ if matches!(file, FileKind::Mirror(_)) => false,
             Call::Sync | Call::WriteDurable => true,
             Call::Write => is_wal_or_manifest,
             _ => false,

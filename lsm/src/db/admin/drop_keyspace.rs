@@ -29,8 +29,12 @@ impl DbInner {
         self.check_process()?;
         {
             let mut commit = self.commit.lock();
-            self.check_modifiable()?;
             let mut versions = self.versions.lock();
+            match self.check_modifiable() {
+                // The drop is an edit, for which the manifest has reserved space.
+                Err(Error::NoSpace { .. }) if versions.manifest_number().is_some() => {}
+                result => result?,
+            }
             let live_id = versions.keyspace(name).map(|keyspace| keyspace.record.id);
             let id = live_id.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
             // Id 0 is the default keyspace.

@@ -213,7 +213,7 @@ impl Db {
     /// One disk write, which concurrent `Sync` writers share, or none if the WAL is already synced.
     pub fn sync_wal(&self) -> Result<()> {
         let db = self.inner();
-        db.check_modifiable()?;
+        db.check_loggable()?;
         db.timed(TimedOperation::SyncWait, || db.wal.sync(db.wal.appended_lsn()))
             .map_err(|error| db.record_failure(error))
     }

@@ -8,7 +8,7 @@ use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::background::picking::IDLE_AFTER;
 use crate::db::observability::{CompactionReason, TimedOperation, span};
-use crate::db::state::DbInner;
+use crate::db::state::{CompactionSpace, DbInner};
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
@@ -18,6 +18,7 @@ use crate::job::output::remove_files;
 use crate::job::pick::{CompactionAction, CompactionPlan};
 use crate::job::progress::record_splits;
 use crate::version::read_state::ReadState;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum delay before optional compactions are retried after a failure.
@@ -37,7 +38,8 @@ impl DbInner {
             self.events.dispatch_pending();
             return Ok(self.flush_ahead()? || deleted_tables || did_expire || did_freeze);
         };
-        let (keyspace, result) = (plan.keyspace, self.run_plan(&plan, compaction_reason(&plan)));
+        let keyspace = plan.keyspace;
+        let result = self.run_plan(&plan, compaction_reason(&plan), &reservation).map(drop);
         // Release the inputs and delete them before the job counts as finished.
         drop((plan, reservation));
         self.delete_obsolete_tables();
@@ -75,8 +77,14 @@ impl DbInner {
         result.map(|()| true)
     }
 
-    /// Runs a plan whose inputs are reserved, then releases the reservation.
-    pub(crate) fn run_plan(&self, plan: &CompactionPlan, reason: CompactionReason) -> Result<()> {
+    /// Runs a plan whose inputs are reserved, then releases them. Returns false if the output has
+    /// outgrown `space`. Nothing has changed then, except that the picker knows of the growth.
+    pub(crate) fn run_plan(
+        &self,
+        plan: &CompactionPlan,
+        reason: CompactionReason,
+        space: &Arc<CompactionSpace>,
+    ) -> Result<bool> {
         let start = self.environment.clock.now();
         let _span = span!(
             "compaction",
@@ -85,7 +93,8 @@ impl DbInner {
             inputs = plan.inputs.len()
         );
         self.notify_compaction_begun(plan, reason);
-        let result = self.execute_plan(plan, reason);
+        let result = self.execute_plan(plan, reason, space);
+        let overflow_bytes = space.overflow_bytes().inspect(|bytes| plan.record_overflow(*bytes));
         plan.release();
         if result.is_err() {
             // The input tables count towards the compaction backlog again.
@@ -94,7 +103,7 @@ impl DbInner {
         let elapsed = self.environment.clock.now() - start;
         self.record_duration(TimedOperation::Compaction, elapsed);
         self.notify_compaction_ended(plan, reason, &result, elapsed);
-        result.map(drop)
+        if overflow_bytes.is_some() { Ok(false) } else { result.map(|_| true) }
     }
 
     /// Merges the inputs of a plan. If a compaction filter changed any entry, also returns a guard
@@ -103,6 +112,7 @@ impl DbInner {
         &self,
         plan: &CompactionPlan,
         reason: CompactionReason,
+        space: &Arc<CompactionSpace>,
     ) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
         let ignore_snapshots = planted(Bug::SnapshotsIgnored);
         let snapshots = || if ignore_snapshots { Vec::new() } else { self.snapshots.list() };
@@ -111,7 +121,10 @@ impl DbInner {
         let delete_obsolete = || _ = self.delete_obsolete_tables();
         let record = |error: &Error| plan.inputs.iter().for_each(|(_, it)| it.record_error(error));
         let run = |filter| {
-            compact(&self.jobs, plan, snapshots(), filter, &delete_obsolete).inspect_err(record)
+            space.restart();
+            let meter = Arc::clone(space);
+            compact(&self.jobs, plan, snapshots(), filter, meter, &delete_obsolete)
+                .inspect_err(record)
         };
         // `job::progress` explains why other rewrites must not change values.
         let may_filter = reason == CompactionReason::Manual || !plan.is_in_place();
@@ -139,7 +152,12 @@ impl DbInner {
     }
 
     /// Merges, moves or drops the input tables, as the plan specifies, and installs the edit.
-    fn execute_plan(&self, plan: &CompactionPlan, reason: CompactionReason) -> Result<VersionEdit> {
+    fn execute_plan(
+        &self,
+        plan: &CompactionPlan,
+        reason: CompactionReason,
+        space: &Arc<CompactionSpace>,
+    ) -> Result<VersionEdit> {
         let clock = &self.environment.clock;
         let (start, cpu_start) = (clock.now(), clock.thread_cpu());
         let input_infos = || plan.inputs.iter().map(|(_, table)| table.info());
@@ -156,7 +174,7 @@ impl DbInner {
                 (Vec::new(), JobStats { jobs: 1, keys_dropped, ..JobStats::default() })
             }
             CompactionAction::Merge => {
-                let (compacted, guard) = self.merge_inputs(plan, reason)?;
+                let (compacted, guard) = self.merge_inputs(plan, reason, space)?;
                 snapshot_guard = guard;
                 (compacted.tables, compacted.stats)
             }

@@ -17,7 +17,7 @@ use crate::db::state::{
 };
 use crate::format::edit::{VersionEdit, WalPosition};
 use crate::job::counters::JobStats;
-use crate::job::flush::{FlushResult, flush};
+use crate::job::flush::{FlushResult, flush, flush_options};
 use crate::job::space;
 use crate::mem::generation::Generation;
 use crate::version::read_state::ReadState;
@@ -156,9 +156,8 @@ impl DbInner {
             let clock = &self.environment.clock;
             let (start, cpu_start) = (clock.now(), clock.thread_cpu());
             let Some(keyspace) = keyspaces.get(id) else { continue };
-            // One large batch can fill a memtable with more values than a blob file should hold.
-            let (options, version) =
-                (&space::scale(&keyspace.record.options, step_bytes), &keyspace.version);
+            let (options, version) = (&keyspace.record.options, &keyspace.version);
+            let options = &flush_options(options, memtable, step_bytes, keyspaces.len());
             let (snapshots, operator) = (self.snapshots.list(), version.merge_operator().cloned());
             let flush_result =
                 flush(&self.jobs, id, options, version, memtable, snapshots, operator);

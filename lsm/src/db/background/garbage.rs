@@ -112,11 +112,10 @@ impl DbInner {
             let _recorded = self.wal.drain().map_err(|error| self.record_failure(error));
         }
         self.wal.free_unused_space();
-        let (active_bytes, frozen_bytes) = self.unflushed_bytes();
         self.ballast.resize(match space.is_tight() {
             // The reserve takes over. A ballast that was released stays so until writes resume.
             true => Ballast::size_for(space, 0).min(self.ballast.bytes()),
-            false => Ballast::size_for(space, active_bytes + frozen_bytes),
+            false => Ballast::size_for(space, self.unflushed_bytes()),
         });
     }
 

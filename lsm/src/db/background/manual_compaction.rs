@@ -176,13 +176,13 @@ impl DbInner {
                     plan.reserve(),
                     "inputs of an exclusive compaction are reserved by another compaction"
                 );
-                let reservation = self.space.reserve_for_compaction(picker.output_bytes(&plan));
+                let reservation =
+                    self.space.reserve_for_compaction(&plan, picker.output_bytes(&plan));
                 Ok(Some((reservation, plan, is_last)))
             })??;
-            let Some((_reservation, plan, is_last)) = step else { return Ok(()) };
-            self.run_plan(&plan, CompactionReason::Manual)
-                .inspect_err(|error| self.record_job_error(error))?;
-            if is_last {
+            let Some((reservation, plan, is_last)) = step else { return Ok(()) };
+            let result = self.run_plan(&plan, CompactionReason::Manual, &reservation);
+            if result.inspect_err(|error| self.record_job_error(error))? && is_last {
                 return Ok(());
             }
         }

@@ -3,12 +3,13 @@
 use crate::base::error::Error;
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::{DbInner, Reservation, ScheduleState};
+use crate::db::state::{CompactionSpace, DbInner, ScheduleState};
 use crate::job::pick::{self, CompactionPlan, PickContext, Picker};
 use crate::job::reclaim::Effort;
 use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, Room};
 use crate::version::keyspace::KeyspaceState;
 use crate::version::set::VersionSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The database is considered idle once there has been no write for this long.
@@ -25,6 +26,7 @@ pub(super) struct Conditions {
     room: Room,
     merge_bytes_max: u64,
     table_metadata_bytes_max: u64,
+    keyspace_count: usize,
 }
 
 impl Conditions {
@@ -47,6 +49,7 @@ impl Conditions {
             room,
             table_metadata_bytes_max: self.table_metadata_bytes_max,
             merge_bytes_max: self.merge_bytes_max,
+            keyspace_count: self.keyspace_count,
         };
         Picker::new(keyspace.record.id, &keyspace.version, &keyspace.record.options, context)
     }
@@ -83,6 +86,7 @@ impl DbInner {
             room: self.room(&space, versions, state),
             merge_bytes_max: self.merge_bytes_max(versions.keyspaces().len()),
             table_metadata_bytes_max: self.jobs.table_metadata_bytes_max,
+            keyspace_count: versions.keyspaces().len(),
         }
     }
 
@@ -156,7 +160,7 @@ impl DbInner {
 
     /// Picks the most urgent compaction across all keyspaces, and reserves its input tables and the
     /// space for its output.
-    pub(super) fn next_plan(&self) -> Option<(CompactionPlan, Reservation<'_>)> {
+    pub(super) fn next_plan(&self) -> Option<(CompactionPlan, Arc<CompactionSpace>)> {
         let versions = self.versions.lock();
         let mut state = self.schedule.state.lock();
         let can_compact = !self.health.is_poisoned() && !self.health.is_read_only();
@@ -189,7 +193,7 @@ impl DbInner {
         }
         let (output_bytes, plan) = plan.filter(|(_, plan)| plan.reserve())?;
         state.running_compactions += 1;
-        let reservation = self.space.reserve_for_compaction(output_bytes);
+        let reservation = self.space.reserve_for_compaction(&plan, output_bytes);
         drop(state);
         self.update_write_throttle(&versions);
         Some((plan, reservation))

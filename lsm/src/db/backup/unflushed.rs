@@ -10,9 +10,11 @@
 
 use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
+use crate::base::format_version::FormatVersion;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::range_tombstones::RangeTombstones;
 use crate::base::slice::PinnedSlice;
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::db::backup::catalog::BackupFile;
 use crate::db::backup::store::Store;
@@ -55,6 +57,7 @@ pub(super) fn capture(db: &DbInner, store: &Store) -> Result<(Checkpoint, Vec<Ba
         cpu_throttle: CpuThrottle::new(Arc::clone(&db.environment.clock), None),
         table_metadata_bytes_max: db.jobs.table_metadata_bytes_max,
         blob_inline_length: db.jobs.blob_inline_length,
+        format_version: Mutex::new(edit.format_version.unwrap_or(FormatVersion::OLDEST)),
         next_file_number: AtomicU64::new(file_number.max(edit.next_file_number.unwrap_or(0))),
         closing: AtomicBool::new(false),
     };

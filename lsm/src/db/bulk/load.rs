@@ -124,7 +124,9 @@ impl DbInner {
             return Ok(false);
         };
         let bytes = entries.0.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
-        let _reservation = self.admit_files(bytes, bytes, WriteClass::Ordinary)?;
+        let overhead_bytes =
+            self.table_overhead_bytes(entries.0.iter().map(|it| (keyspace, it.0, it.1)));
+        let _reservation = self.admit_files(bytes, bytes + overhead_bytes, WriteClass::Ordinary)?;
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(bytes as usize);
         let puts = entries.0.iter().map(|(key, value)| (*key, Kind::Put, *value));

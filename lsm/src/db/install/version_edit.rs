@@ -88,6 +88,7 @@ impl DbInner {
         let next_file_number = Some(self.jobs.next_file_number.load(Ordering::Relaxed));
         let edit = VersionEdit { format_version, next_file_number, ..VersionEdit::default() };
         let result = versions.rewrite(number, &edit);
+        *self.jobs.format_version.lock() = versions.format_version();
         let obsolete_manifest = match &result {
             Ok(()) => old_number,
             Err(error @ Error::NoSpace { .. }) => {
@@ -96,9 +97,9 @@ impl DbInner {
             }
             Err(error) => return Err(self.record_failure(error.clone())),
         };
-        let obsolete_manifest =
-            obsolete_manifest.map(|number| name::manifest(&self.directory, number));
-        remove_files(&*self.environment.disk, obsolete_manifest.as_slice());
+        if let Some(number) = obsolete_manifest {
+            remove_files(&*self.environment.disk, &name::manifest_files(&self.directory, number));
+        }
         result
     }
 

@@ -76,8 +76,8 @@ impl DbInner {
         // database (one whose WAL or manifest has failed) does no more disk writes, so its unsynced
         // data is not made durable.
         let result = match self.health.failure() {
-            // A read-only database has only an in-memory WAL, and must not write the manifest.
-            None if is_read_only => Ok(()),
+            // Such a database must not write the manifest. Its WAL holds at most deletes.
+            None if is_read_only => self.wal.close(),
             None => self.close_wal_and_manifest(),
             Some(error) => {
                 self.wal.abandon();
@@ -129,8 +129,7 @@ impl DbInner {
             versions.apply(&edit)?;
         }
         // The ballast keeps the space that the next open needs to flush the WAL.
-        let (active_bytes, frozen_bytes) = self.unflushed_bytes();
-        let ballast_bytes = Ballast::size_for(&self.assess_space(), active_bytes + frozen_bytes);
+        let ballast_bytes = Ballast::size_for(&self.assess_space(), self.unflushed_bytes());
         self.ballast.resize(ballast_bytes.min(self.ballast.bytes()));
         versions.close()
     }

@@ -66,8 +66,8 @@ fn has_database(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
     for name in names.iter().filter(|name| !name::is_ignored(name)) {
         let detail = match name::parse(name) {
             // These are the only files that database creation writes before CURRENT.
-            Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Temporary) => continue,
-            Some(FileKind::Changes(1) | FileKind::InfoLog) => continue,
+            Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Mirror(_)) => continue,
+            Some(FileKind::Changes(1) | FileKind::InfoLog | FileKind::Temporary) => continue,
             Some(_) => format!(
                 "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild \
                  CURRENT"

@@ -37,11 +37,11 @@ use crate::db::recovery::{
     recover, replay_into_memory,
 };
 use crate::db::snapshot::Snapshots;
+use crate::db::state::Ballast;
 use crate::db::state::{
     Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, Resources,
     Schedule, WalHandle,
 };
-use crate::db::state::{Ballast, SpaceAccounts};
 use crate::db::workers::Workers;
 use crate::format::edit::KeyspaceRecord;
 use crate::io::Disk;
@@ -175,6 +175,7 @@ fn start(
         ),
         table_metadata_bytes_max: options.table_metadata_bytes_max(job_count),
         blob_inline_length: options.blob_inline_length,
+        format_version: Mutex::new(versions.format_version()),
         next_file_number: AtomicU64::new(
             versions.next_file_number().max(highest_existing_number + 1),
         ),
@@ -191,16 +192,14 @@ fn start(
             )
         }
         (AccessMode::ReadOnly, None) => {
-            (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
+            (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?.0, Health::read_only())
         }
         (AccessMode::ReadWrite, None) => {
-            match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
+            match recover(&jobs, &arenas, &options, &mut versions, is_new, &[], clock) {
                 // Defer only if no new manifest is open for writing. Once one is, the old WAL is
                 // invalid.
                 Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
-                    let started =
-                        deferred::start(&jobs, &arenas, &options, &versions, clock, &path)?;
-                    (started, Health::recovery_deferred(&path))
+                    deferred::start(&jobs, &arenas, &options, &mut versions, clock, &path)?
                 }
                 started => (started?, Health::default()),
             }
@@ -218,9 +217,9 @@ fn start(
 
     let active = Arc::new(Generation::new(
         frozen.len() as u64 + 1,
-        arenas.take(match health.is_read_only() {
-            false => write_buffer_bytes,
-            true => WRITE_BUFFER_BYTES_MIN as usize,
+        arenas.take(match mode {
+            AccessMode::ReadWrite => write_buffer_bytes,
+            AccessMode::ReadOnly => WRITE_BUFFER_BYTES_MIN as usize,
         })?,
         versions.keyspaces().ids(),
     ));
@@ -273,7 +272,7 @@ fn start(
         expiry: ExpiryState { last_run: Mutex::default(), timeline },
         schedule: Schedule::default(),
         write_controller: WriteController::default(),
-        space: SpaceAccounts::default(),
+        space: Arc::default(),
         ballast: Ballast::new(disk, directory),
         job_count,
         job_counters: JobCounters::default(),

@@ -5,18 +5,25 @@
 //! state. When space becomes available, the ordinary recovery runs on the same files, and its
 //! tables replace the memtables. A crash at any point is therefore equivalent to a crash before or
 //! during an ordinary recovery.
+//!
+//! Meanwhile, the database can free its own space. Deletes continue the old WAL, and drops of
+//! keyspaces and of deleted tables continue the old manifest, both in space that is allocated.
 
 use crate::base::clock::Clock;
 use crate::base::error::{Error, IoContext, Result};
+use crate::base::key::SequenceNumber;
 use crate::base::options::Options;
+use crate::base::range_tombstones::RangeTombstones;
+use crate::base::sync::atomic::Ordering;
 use crate::db::observability::TimedOperation;
+use crate::db::recovery::orphaned_files::remove_orphaned_files;
 use crate::db::recovery::recover::{
-    RecoveredState, intact_change_files, recover, replay_into_memory,
+    RecoveredState, intact_change_files, recover, replay_into_memory, sequence_skip,
 };
-use crate::db::state::Ballast;
-use crate::db::state::DbInner;
+use crate::db::state::{Ballast, CommitState, DbInner, Health};
 use crate::file::name::{self, FileKind};
-use crate::file::wal::WalOptions;
+use crate::file::wal::{Wal, WalOptions};
+use crate::format::edit::VersionEdit;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::JobContext;
 use crate::mem::arena::ArenaPool;
@@ -25,17 +32,21 @@ use crate::version::set::VersionSet;
 use std::path::Path;
 use std::sync::Arc;
 
+/// The number of tables that one edit drops. It must fit in the manifest's reserved space.
+const DROPS_PER_EDIT: usize = 256;
+
 /// Replays the WAL into memory. `no_space_path` is the file that recovery could not write.
 pub(crate) fn start(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
     options: &Options,
-    versions: &VersionSet,
+    versions: &mut VersionSet,
     clock: &Arc<dyn Clock>,
     no_space_path: &Path,
-) -> Result<RecoveredState> {
-    sync_existing_files(&*jobs.disk, &jobs.directory)?;
-    let mut state = match replay_into_memory(jobs, arenas, options, versions, clock) {
+) -> Result<(RecoveredState, Health)> {
+    let (disk, directory) = (&jobs.disk, &jobs.directory);
+    let is_synced = sync_existing_files(&**disk, directory)?;
+    let (mut state, recovered) = match replay_into_memory(jobs, arenas, options, versions, clock) {
         // The WAL does not fit in memory either.
         Err(Error::InvalidOption { .. }) => {
             return Err(Error::NoSpace { path: no_space_path.into() });
@@ -46,29 +57,42 @@ pub(crate) fn start(
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
     state.ring_bytes = wal_options.ring_bytes;
     state.epoch += 1;
-    Ok(state)
+    state.last_sequence += sequence_skip(options, versions, false);
+
+    // A copy-on-write file system needs space even to overwrite.
+    let mut resume = || {
+        let Some(manifest) = versions.resume()? else { return Ok(None) };
+        remove_orphaned_files(disk, directory, versions, manifest)?;
+        Wal::resume(disk, directory, versions.wal_start(), &recovered, Arc::clone(clock))
+    };
+    let wal = match is_synced.then(&mut resume) {
+        None | Some(Err(Error::NoSpace { .. })) => None,
+        Some(result) => result?,
+    };
+    let health = Health::recovery_deferred(no_space_path, wal.is_some());
+    Ok((RecoveredState { wal: wal.unwrap_or(state.wal), ..state }, health))
 }
 
 /// Syncs data that a killed process left in the page cache. As after an ordinary recovery, a power
-/// failure then cannot lose anything that a reader has seen.
-fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
-    let check_sync = |path: &Path, result: std::io::Result<()>| {
-        match result.context("sync", path) {
-            // Some file systems need space to sync. Only unsynced writes are at risk then.
-            Err(Error::NoSpace { .. }) => Ok(()),
-            result => result,
-        }
+/// failure then cannot lose anything that a reader has seen. Returns false if a sync has failed for
+/// lack of space, which some file systems need for it. Only unsynced writes are at risk then.
+fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<bool> {
+    let check_sync = |path: &Path, result: std::io::Result<()>| match result.context("sync", path) {
+        Err(Error::NoSpace { .. }) => Ok(false),
+        result => result.map(|()| true),
     };
+    let mut is_synced = true;
     let names = disk.list(directory).context("list", directory)?;
     for entry in names {
         if let Some(FileKind::Wal(_) | FileKind::Ring | FileKind::Manifest(_)) = name::parse(&entry)
         {
             let path = directory.join(entry);
             let mode = OpenMode { write: true, ..OpenMode::READ };
-            check_sync(&path, disk.open(&path, mode).and_then(|file| file.sync_data()))?;
+            is_synced &=
+                check_sync(&path, disk.open(&path, mode).and_then(|file| file.sync_data()))?;
         }
     }
-    check_sync(directory, disk.sync_directory(directory))
+    Ok(check_sync(directory, disk.sync_directory(directory))? && is_synced)
 }
 
 impl DbInner {
@@ -81,7 +105,40 @@ impl DbInner {
         replayed_bytes * copy_count + memtable_bytes.min(1 << 20)
     }
 
-    /// Runs the deferred recovery, unless another thread already has. Gets and cursors keep working
+    /// Drops the tables that the range deletes in the memtables cover, and that no snapshot needs.
+    fn drop_deleted_tables(
+        &self,
+        versions: &mut VersionSet,
+        last_sequence: SequenceNumber,
+    ) -> Result<()> {
+        let (snapshots, oldest_reader) = (self.snapshots.list(), self.snapshots.oldest());
+        let (read_state, mut removed_tables) = (self.current.state_full(), Vec::new());
+        for keyspace in versions.keyspaces().iter() {
+            let (id, mut tombstones) = (keyspace.record.id, RangeTombstones::default());
+            let oldest_first = read_state.frozen.iter().rev().chain([&read_state.active]);
+            let memtables = oldest_first.filter_map(|generation| generation.memtable(id));
+            let unflushed: Vec<_> = memtables.map(|it| it.range_tombstones(&snapshots)).collect();
+            for all in [&**keyspace.version.range_tombstones()].into_iter().chain(&unflushed) {
+                all.iter_tombstones()
+                    .for_each(|it| tombstones.add(&it.start, &it.end, it.sequence));
+            }
+            let deleted = keyspace.version.tables().filter(|(_, table)| {
+                table.covered_since(&tombstones).is_some_and(|since| since <= oldest_reader)
+            });
+            removed_tables.extend(deleted.map(|(level, table)| (id, level as u8, table.number())));
+        }
+        drop(read_state);
+        for tables in removed_tables.chunks(DROPS_PER_EDIT) {
+            // The sequence number tells a secondary which commits precede the drop.
+            let (removed_tables, last_sequence) = (tables.to_vec(), Some(last_sequence));
+            let edit = VersionEdit { removed_tables, last_sequence, ..VersionEdit::default() };
+            self.install_locked(versions, &edit, ReadState::with_versions)?;
+            self.delete_obsolete_tables();
+        }
+        Ok(())
+    }
+
+    /// Frees the space of deleted data, and runs the deferred recovery if it may have room, unless another thread already has. Gets and cursors keep working
     /// while it runs. Calls that list keyspaces or report statistics wait for it.
     ///
     /// # Errors
@@ -95,21 +152,50 @@ impl DbInner {
         if !self.health.is_recovery_deferred() {
             return Ok(());
         }
+        // After a delete, the recovery may have much less to write than the WAL holds.
+        let has_new_garbage = self.space.has_new_garbage.load(Ordering::Relaxed);
+        // Tables are dropped only for durable deletes. No sync uses the old WAL after this one.
+        self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.health.poison(error))?;
+        let result = self.recover_if_possible(&mut commit, has_new_garbage);
+        if result.is_err() {
+            self.space.has_new_garbage.store(false, Ordering::Relaxed);
+        }
+        result
+    }
+
+    fn recover_if_possible(&self, commit: &mut CommitState, is_forced: bool) -> Result<()> {
+        let required_bytes = self.deferred_recovery_bytes();
         let mut versions = self.versions.lock();
-        let clock = &self.environment.clock;
-        let recovery_result = self.replace_active(&mut commit, 0).and_then(|()| {
-            let state =
-                recover(&self.jobs, &self.arenas, &self.options, &mut versions, false, clock)?;
+        if versions.manifest_number().is_some() {
+            self.drop_deleted_tables(&mut versions, commit.last_sequence)?;
+            self.delete_obsolete_tables();
+        }
+        // If the free space is unknown, only an attempt can tell.
+        let free_bytes = self.environment.disk.free_bytes(&self.directory);
+        if !is_forced && free_bytes.is_ok_and(|bytes| bytes < required_bytes) {
+            return Err(Error::NoSpace { path: self.directory.clone() });
+        }
+        let (clock, snapshots) = (&self.environment.clock, self.snapshots.list());
+        let recovery_result = self.new_generation(commit, 0).and_then(|active| {
+            let state = recover(
+                &self.jobs,
+                &self.arenas,
+                &self.options,
+                &mut versions,
+                false,
+                &snapshots,
+                clock,
+            )?;
             if let Some(change_log) = &self.change_log {
                 let files = intact_change_files(&self.jobs.disk, &self.directory, &versions)?;
-                change_log.set_files(files);
+                change_log.reset(files, active.number());
             }
-            Ok(state)
+            Ok((state, active))
         });
-        let RecoveredState { wal, epoch, last_sequence, .. } =
+        let (RecoveredState { wal, epoch, last_sequence, .. }, active) =
             recovery_result.map_err(|error| match error {
                 // The new manifest is already current, so the recovery cannot be repeated.
-                Error::NoSpace { path } if versions.manifest_number().is_some() => {
+                Error::NoSpace { path } if versions.wal_start().epoch == self.epoch => {
                     let source = Arc::new(std::io::ErrorKind::StorageFull.into());
                     self.health.poison(Error::Io { operation: "recover", path, source })
                 }
@@ -120,13 +206,13 @@ impl DbInner {
             .iter()
             .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
-        // Every existing snapshot sees exactly the recovered state, so none needs an older version.
         self.update_data_size(&versions);
         let keyspace_versions = versions.versions();
-        self.current.update(|read_state| ReadState {
+        commit.active = Arc::clone(&active);
+        self.current.update(|_| ReadState {
+            active,
             frozen: Vec::new(),
             versions: keyspace_versions,
-            ..read_state.clone()
         });
         (commit.last_sequence, commit.active_base_sequence) = (last_sequence, last_sequence);
         self.current.publish(last_sequence);
@@ -142,16 +228,10 @@ impl DbInner {
             return false;
         }
         let free_bytes = || self.environment.disk.free_bytes(&self.directory);
-        if self.health.is_recovery_deferred() {
-            // If the free space is unknown, only an attempt can tell.
-            if free_bytes().is_ok_and(|bytes| bytes < self.deferred_recovery_bytes()) {
-                return false;
-            }
-            // The error is recorded in the health state, which reports it to writers.
-            if self.complete_recovery().is_err() {
-                self.notify_health_error();
-                return false;
-            }
+        // The error is recorded in the health state, which reports it to writers.
+        if self.health.is_recovery_deferred() && self.complete_recovery().is_err() {
+            self.notify_health_error();
+            return false;
         }
         let space = self.assess_space();
         let ballast_bytes = Ballast::size_for(&space, 0).max(self.ballast.bytes());

@@ -46,9 +46,12 @@ pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Res
     let mut highest = 0;
     for name in names {
         let (number, is_wal_segment) = match name::parse(&name) {
-            Some(FileKind::Table(number) | FileKind::Blob(number) | FileKind::Manifest(number)) => {
-                (number.0, false)
-            }
+            Some(
+                FileKind::Table(number)
+                | FileKind::Blob(number)
+                | FileKind::Manifest(number)
+                | FileKind::Mirror(number),
+            ) => (number.0, false),
             Some(FileKind::Wal(slot)) => (slot, true),
             _ => continue,
         };
@@ -113,7 +116,7 @@ pub(super) fn remove_orphaned_files(
     let is_orphan = |kind| match kind {
         FileKind::Table(number) => !live.contains(&DataFile::Table(number)),
         FileKind::Blob(number) => !live.contains(&DataFile::Blob(number)),
-        FileKind::Manifest(number) => number != manifest,
+        FileKind::Manifest(number) | FileKind::Mirror(number) => number != manifest,
         kind => kind == FileKind::Temporary,
     };
     remove_matching(disk, directory, &is_orphan).map(drop)

@@ -20,9 +20,9 @@ use crate::db::recovery::replay::{Replay, SEQUENCE_SKIP, logged_through};
 use crate::db::state::{ChangeBuffer, ChangeFileInfo, scan_change_files};
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{self, Recovered, Wal, WalOptions, WalStart};
-use crate::format::log::LSN_MAX;
-use crate::io::Disk;
+use crate::format::log::{LSN_MAX, WAL_HEADER_BYTES};
 use crate::io::empty::EmptyDisk;
+use crate::io::{Disk, OpenMode};
 use crate::job::output::{JobContext, remove_files};
 use crate::job::space;
 use crate::mem::arena::ArenaPool;
@@ -62,31 +62,39 @@ impl RecoveredState {
 }
 
 /// Flushes the contents of the old WAL to tables, switches to a new manifest and creates a new WAL.
+/// `snapshots` are those of a database whose recovery was deferred.
 pub(crate) fn recover(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
     options: &Options,
     versions: &mut VersionSet,
     is_new: bool,
+    snapshots: &[SequenceNumber],
     clock: &Arc<dyn Clock>,
 ) -> Result<RecoveredState> {
     let (disk, directory) = (&jobs.disk, &jobs.directory);
+    // If the manifest was resumed, the orphans are gone, and readers may still use dropped tables.
+    let resumed_manifest = versions.manifest_number();
     // Every file that existed before this attempt has a number up to this one.
     let highest_file_number = jobs.next_file_number.load(Ordering::Relaxed) - 1;
     // Remove the change files of interrupted flushes before this recovery writes its own.
     let live_through = versions.change_log_sequence();
     remove_change_files_after(disk, directory, live_through)?;
     let attempt = |versions: &mut VersionSet| {
-        replay_into_tables(jobs, arenas, options, versions, is_new).inspect_err(|error| {
-            clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
-        })
+        replay_into_tables(jobs, arenas, options, versions, is_new, snapshots).inspect_err(
+            |error| {
+                clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
+            },
+        )
     };
     let ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records } =
         match attempt(versions) {
             Err(error @ Error::NoSpace { .. }) => {
                 // Delete the ballast (a reserve file) and any unfinished tables, then retry once.
                 let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
-                let had_orphans = !is_new && remove_unfinished_tables(disk, directory)?;
+                let had_orphans = !is_new
+                    && resumed_manifest.is_none()
+                    && remove_unfinished_tables(disk, directory)?;
                 if !had_ballast && !had_orphans {
                     return Err(error);
                 }
@@ -96,7 +104,10 @@ pub(crate) fn recover(
         };
 
     // Do this before creating the WAL, so that repeated failed opens do not accumulate files.
-    remove_orphaned_files(disk, directory, versions, manifest_number)?;
+    match resumed_manifest {
+        Some(number) => remove_files(&**disk, &name::manifest_files(directory, number)),
+        None => remove_orphaned_files(disk, directory, versions, manifest_number)?,
+    }
     if options.change_log_bytes == 0 {
         // The change log is disabled, so existing change files would lack the commits of this run.
         remove_change_files_after(disk, directory, 0)?;
@@ -120,11 +131,13 @@ fn wal_options(
     let capacity_bytes =
         data_bytes.saturating_add(free_bytes).min(options.disk_quota.unwrap_or(u64::MAX));
     let usual = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
-    let scaled = usual.clone().with_ring_bytes_max(space::step_bytes(capacity_bytes) / 2);
-    if scaled.ring_bytes < usual.ring_bytes || options.disk_quota.is_some() {
-        // An existing file would keep its larger size.
-        remove_files(&*jobs.disk, &[jobs.directory.join(name::RING)]);
-    }
+    let scaled = usual.with_ring_bytes_max(space::step_bytes(capacity_bytes) / 2);
+    // An existing file would keep its larger size. If it were removed, other programs could take
+    // its space.
+    let (path, size) =
+        (jobs.directory.join(name::RING), WAL_HEADER_BYTES as u64 + scaled.ring_bytes);
+    let file = jobs.disk.open(&path, OpenMode { write: true, ..OpenMode::READ });
+    let _best_effort = file.and_then(|file| file.set_size(file.size()?.min(size)));
     scaled
 }
 
@@ -150,7 +163,7 @@ pub(crate) fn replay_into_memory(
     options: &Options,
     versions: &VersionSet,
     clock: &Arc<dyn Clock>,
-) -> Result<RecoveredState> {
+) -> Result<(RecoveredState, Recovered)> {
     let mut replay = Replay::new(jobs, arenas, options.write_buffer_bytes() as usize, versions);
     replay.in_memory_bytes_max = Some(options.own_memory_limit());
     let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
@@ -162,7 +175,9 @@ pub(crate) fn replay_into_memory(
     let frozen = replay.in_memory_generations()?;
     let last_sequence = last_replayed.max(versions.last_sequence());
     versions.timeline().add_mark_now(last_sequence);
-    RecoveredState::in_memory(start.epoch, last_sequence, replayed_records, frozen, clock)
+    let state =
+        RecoveredState::in_memory(start.epoch, last_sequence, replayed_records, frozen, clock)?;
+    Ok((state, recovered))
 }
 
 /// Passes the times of the replayed commits to the timeline.
@@ -191,6 +206,7 @@ fn replay_into_tables(
     options: &Options,
     versions: &mut VersionSet,
     is_new: bool,
+    snapshots: &[SequenceNumber],
 ) -> Result<ReplayResult> {
     let _span = span!("recovery");
     let (disk, directory) = (&jobs.disk, &jobs.directory);
@@ -199,16 +215,8 @@ fn replay_into_tables(
     if replay.change_buffer.is_some() {
         replay.logged_through = logged_through(disk, directory, versions, is_new)?;
     }
-    replay.sequence_skip =
-        match replay.change_buffer.is_some() || versions.change_log_sequence() > 0 {
-            // A new database has not published any changes. Skipping 1 number writes a change file,
-            // so the manifest records from its first edit that the change log is in use.
-            true if is_new => 1,
-            // Skip even if the change log is now disabled. This run must not reuse sequence numbers
-            // that the previous run delivered to a change feed.
-            true => SEQUENCE_SKIP,
-            false => 0,
-        };
+    replay.snapshots = snapshots.to_vec();
+    replay.sequence_skip = sequence_skip(options, versions, is_new);
     let old_start = versions.wal_start();
     let recovered = if is_new {
         Recovered::default()
@@ -243,8 +251,22 @@ fn replay_into_tables(
     let manifest_number = jobs.new_file_number();
     edit.next_file_number = Some(jobs.next_file_number.load(Ordering::Relaxed));
     versions.rewrite(manifest_number, &edit)?;
+    *jobs.format_version.lock() = versions.format_version();
     let wal_slots = recovered.slots;
     Ok(ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records })
+}
+
+/// Returns the number of sequence numbers that an open leaves unused.
+pub(super) fn sequence_skip(options: &Options, versions: &VersionSet, is_new: bool) -> u64 {
+    match options.change_log_bytes > 0 || versions.change_log_sequence() > 0 {
+        // A new database has not published any changes. Skipping 1 number writes a change file, so
+        // the manifest records from its first edit that the change log is in use.
+        true if is_new => 1,
+        // Skip even if the change log is now disabled. This run must not reuse sequence numbers that
+        // the previous run delivered to a change feed.
+        true => SEQUENCE_SKIP,
+        false => 0,
+    }
 }
 
 /// Removes the files that a recovery attempt created before the disk filled up, to free their
@@ -259,9 +281,10 @@ fn clean_up_failed_attempt(
     // `NoSpace` guarantees that the old manifest is still current. See `ManifestWriter::create`.
     let Error::NoSpace { .. } = error else { return };
     let is_new_file = |kind| match kind {
-        FileKind::Table(number) | FileKind::Blob(number) | FileKind::Manifest(number) => {
-            number.0 > highest_file_number
-        }
+        FileKind::Table(number)
+        | FileKind::Blob(number)
+        | FileKind::Manifest(number)
+        | FileKind::Mirror(number) => number.0 > highest_file_number,
         FileKind::Changes(first_sequence) => first_sequence > live_through,
         kind => kind == FileKind::Temporary,
     };

@@ -19,7 +19,7 @@ use crate::format::batch::{BatchReader, BatchSummary};
 use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
 use crate::io::Disk;
-use crate::job::flush::{FlushResult, flush, operator_without_ttl};
+use crate::job::flush::{FlushResult, flush, flush_options, operator_without_ttl};
 use crate::job::output::{JobContext, remove_files};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
@@ -58,6 +58,8 @@ pub(super) struct Replay<'a> {
     live_through: SequenceNumber,
     /// The number of sequence numbers to skip after the last replayed commit.
     pub(super) sequence_skip: u64,
+    /// The live snapshots, which only a deferred recovery has.
+    pub(super) snapshots: Vec<SequenceNumber>,
     edit: VersionEdit,
     pub(super) last_sequence: SequenceNumber,
     order: RecordOrder,
@@ -87,6 +89,7 @@ impl<'a> Replay<'a> {
             has_gaps: false,
             live_through: versions.change_log_sequence(),
             sequence_skip: 0,
+            snapshots: Vec::new(),
             edit,
             last_sequence: 0,
             order: RecordOrder::default(),
@@ -183,9 +186,11 @@ impl<'a> Replay<'a> {
         for (id, memtable) in generation.memtables().filter(|(_, memtable)| !memtable.is_empty()) {
             let Some(keyspace) = self.keyspaces.get(id) else { continue };
             let (options, version) = (&keyspace.record.options, &keyspace.version);
-            let operator = operator_without_ttl(options, version);
+            let options = &flush_options(options, memtable, u64::MAX, self.keyspaces.len());
+            let (operator, snapshots) =
+                (operator_without_ttl(options, version), self.snapshots.clone());
             let FlushResult { tables, range_tombstones, .. } =
-                flush(self.jobs, id, options, version, memtable, Vec::new(), operator)?;
+                flush(self.jobs, id, options, version, memtable, snapshots, operator)?;
             self.edit.range_deletes.extend(range_tombstones.into_iter().map(|range| (id, range)));
             self.edit.added_tables.extend(tables.into_iter().map(|info| (id, 0, info)));
         }

@@ -18,6 +18,7 @@
 //! 3. A change file is *live* if it starts at or below the change log position in the manifest. Any
 //!    other file was written by an interrupted flush.
 
+use crate::base::disk_blocks::allocated_bytes;
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
@@ -312,14 +313,21 @@ impl ChangeLog {
         self.commit_published.notify_all();
     }
 
+    /// Returns the disk space of the retained files.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.state.lock().files.values().map(|info| allocated_bytes(info.bytes)).sum()
+    }
+
     /// Returns the total size of the retained files.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.state.lock().files.values().map(|info| info.bytes).sum()
     }
 
-    /// Replaces the set of live files after a deferred recovery.
-    pub(crate) fn set_files(&self, files: BTreeMap<SequenceNumber, ChangeFileInfo>) {
-        self.state.lock().files = files;
+    /// Replaces the set of live files after a deferred recovery. They contain every commit, and
+    /// `generation` is the number of the new active generation.
+    pub(crate) fn reset(&self, files: BTreeMap<SequenceNumber, ChangeFileInfo>, generation: u64) {
+        let buffers = VecDeque::from([Arc::new(ChangeBuffer::for_generation(generation))]);
+        *self.state.lock() = State { files, buffers };
         self.enforce_retention();
     }
 

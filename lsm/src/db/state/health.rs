@@ -35,6 +35,8 @@ pub(crate) struct Health {
     /// The process that opened the database.
     pub(crate) process: Process,
     is_recovery_deferred: AtomicBool,
+    /// True if the recovery was deferred, and the old WAL accepts deletes meanwhile.
+    pub(crate) has_resumed_wal: bool,
     cause: Mutex<Option<Arc<Error>>>,
     no_space_path: Mutex<PathBuf>,
 }
@@ -46,8 +48,9 @@ impl Health {
     }
 
     /// Returns the health of a database that was opened on a disk too full for recovery.
-    pub(crate) fn recovery_deferred(no_space_path: &Path) -> Health {
-        let health = Health { is_recovery_deferred: AtomicBool::new(true), ..Health::default() };
+    pub(crate) fn recovery_deferred(no_space_path: &Path, has_resumed_wal: bool) -> Health {
+        let is_recovery_deferred = AtomicBool::new(true);
+        let health = Health { is_recovery_deferred, has_resumed_wal, ..Health::default() };
         health.set_no_space(no_space_path);
         health
     }
@@ -60,7 +63,7 @@ impl Health {
         self.is_recovery_deferred.store(false, Ordering::Release);
     }
 
-    /// Returns true if the database has no WAL or manifest open for writing.
+    /// Returns true if the database cannot write tables.
     pub(crate) fn is_read_only(&self) -> bool {
         self.state.load(Ordering::Acquire) == READ_ONLY || self.is_recovery_deferred()
     }

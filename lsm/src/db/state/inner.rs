@@ -87,7 +87,7 @@ pub(crate) struct DbInner {
     pub(crate) expiry: ExpiryState,
     pub(crate) schedule: Schedule,
     pub(crate) write_controller: WriteController,
-    pub(crate) space: SpaceAccounts,
+    pub(crate) space: Arc<SpaceAccounts>,
     pub(crate) ballast: Ballast,
     /// The number of flush and compaction threads.
     pub(crate) job_count: usize,
@@ -147,6 +147,14 @@ impl DbInner {
     pub(crate) fn check_modifiable(&self) -> Result<()> {
         match self.check_writable() {
             Err(Error::NoSpace { .. }) if !self.health.is_recovery_deferred() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Like `check_modifiable`, for deletes and syncs, which need only the WAL.
+    pub(crate) fn check_loggable(&self) -> Result<()> {
+        match self.check_modifiable() {
+            Err(Error::NoSpace { .. }) if self.health.has_resumed_wal => Ok(()),
             result => result,
         }
     }

@@ -37,5 +37,5 @@ pub(crate) use schedule::{
     ExclusiveCompactionGuard, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,
     Schedule, ScheduleState,
 };
-pub(crate) use space_accounts::{Reservation, SpaceAccounts};
+pub(crate) use space_accounts::{CompactionSpace, Reservation, SpaceAccounts};
 pub(crate) use wal_handle::WalHandle;

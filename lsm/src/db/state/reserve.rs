@@ -76,9 +76,7 @@ impl DbInner {
         space: &Assessment,
         check: impl FnOnce(&mut ReserveBaseline, u64) -> bool,
     ) -> bool {
-        // Waiting deletes cause many tiny flushes, and each of their tables takes a disk block.
-        let used_bytes = space.usage.committed_bytes() - space.usage.reserved_bytes
-            + space.usage.data.table_count * DISK_BLOCK_BYTES;
+        let used_bytes = space.usage.committed_bytes() - space.usage.reserved_bytes;
         let usable_bytes = space.disk_available_bytes + self.ballast.bytes();
         // Writes share a part of the reserve even if the disk seems to have no space.
         let reserve_bytes =

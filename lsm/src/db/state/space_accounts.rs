@@ -2,15 +2,22 @@
 
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use crate::job::space::step_bytes;
+use crate::file::table_writer::SpaceMeter;
+use crate::job::pick::CompactionPlan;
+use crate::job::space::{Assessment, step_bytes};
 use crate::version::garbage::DataSize;
+use std::sync::Arc;
 
 /// The accounts of disk space. Its lock is taken last.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceAccounts {
     pub(super) state: Mutex<State>,
-    /// The sum of the [`Reservation`]s of compactions.
+    /// The sum of the reservations of compactions.
     compaction_bytes: AtomicU64,
+    /// What that sum may grow to, as of the last measurement.
+    compaction_bytes_max: AtomicU64,
+    /// The part of that space that must be free again once the compactions have ended.
+    kept_bytes: AtomicU64,
     /// The sum of the [`Reservation`]s of ingests, large batches and stalled writes.
     write_bytes: AtomicU64,
     /// True if an automatic compaction is running or due and the last one has not failed. With
@@ -69,9 +76,87 @@ impl Drop for Reservation<'_> {
     }
 }
 
+/// The reservation of a compaction. It grows with the output, for as long as the capacity allows.
+#[derive(Debug)]
+pub(crate) struct CompactionSpace {
+    accounts: Arc<SpaceAccounts>,
+    /// See [`CompactionPlan::steady_bytes`]. The picker has allowed for this much.
+    steady_bytes: u64,
+    usage: Mutex<CompactionUsage>,
+}
+
+#[derive(Debug, Default)]
+struct CompactionUsage {
+    reserved_bytes: u64,
+    written_bytes: u64,
+    has_overflowed: bool,
+}
+
+impl CompactionSpace {
+    /// Records that the files written so far have been removed.
+    pub(crate) fn restart(&self) {
+        self.usage.lock().written_bytes = 0;
+    }
+
+    /// Returns the size that the output would have reached, if that was refused.
+    pub(crate) fn overflow_bytes(&self) -> Option<u64> {
+        let usage = self.usage.lock();
+        usage.has_overflowed.then_some(usage.written_bytes)
+    }
+}
+
+impl SpaceMeter for CompactionSpace {
+    fn charge(&self, bytes: u64) -> bool {
+        let (mut usage, accounts) = (self.usage.lock(), &self.accounts);
+        usage.written_bytes += bytes;
+        let extra_bytes = usage.written_bytes.saturating_sub(usage.reserved_bytes);
+        if usage.written_bytes > self.steady_bytes {
+            // The inputs are freed at the end, and restore that much of the reserve.
+            let kept_bytes = accounts.kept_bytes.load(Ordering::Relaxed);
+            let other_bytes =
+                accounts.compaction_bytes.load(Ordering::Relaxed) - usage.reserved_bytes;
+            usage.has_overflowed |=
+                other_bytes + usage.written_bytes + kept_bytes.saturating_sub(self.steady_bytes)
+                    > accounts.compaction_bytes_max.load(Ordering::Relaxed);
+        }
+        if !usage.has_overflowed {
+            usage.reserved_bytes += extra_bytes;
+            accounts.compaction_bytes.fetch_add(extra_bytes, Ordering::Relaxed);
+        }
+        !usage.has_overflowed
+    }
+}
+
+impl Drop for CompactionSpace {
+    fn drop(&mut self) {
+        let bytes = self.usage.lock().reserved_bytes;
+        self.accounts.compaction_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
 impl SpaceAccounts {
-    pub(crate) fn reserve_for_compaction(&self, bytes: u64) -> Reservation<'_> {
-        Reservation::new(&self.compaction_bytes, bytes)
+    /// Reserves `bytes` for the output of `plan`.
+    pub(crate) fn reserve_for_compaction(
+        self: &Arc<Self>,
+        plan: &CompactionPlan,
+        bytes: u64,
+    ) -> Arc<CompactionSpace> {
+        self.compaction_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let usage = Mutex::new(CompactionUsage { reserved_bytes: bytes, ..Default::default() });
+        Arc::new(CompactionSpace {
+            accounts: Arc::clone(self),
+            steady_bytes: plan.steady_bytes(),
+            usage,
+        })
+    }
+
+    /// Applies a measurement, at which compactions had reserved `compaction_bytes`.
+    pub(super) fn set_growth_limit(&self, space: &Assessment, compaction_bytes: u64) {
+        // Reservations can exceed the capacity.
+        let excess_bytes = space.capacity.excess_bytes();
+        let bytes_max = (compaction_bytes + space.growth_bytes()).saturating_sub(excess_bytes);
+        self.compaction_bytes_max.store(bytes_max, Ordering::Relaxed);
+        self.kept_bytes.store(space.capacity.reserve_bytes / 4 * 3, Ordering::Relaxed);
     }
 
     pub(crate) fn reserve_for_write(&self, bytes: u64) -> Reservation<'_> {

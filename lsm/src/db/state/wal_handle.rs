@@ -4,8 +4,8 @@ use crate::file::wal::Wal;
 use std::ops::Deref;
 use std::sync::OnceLock;
 
-/// The WAL of an open database. While recovery is deferred, this is an unused in-memory
-/// placeholder.
+/// The WAL of an open database. While recovery is deferred, this is the resumed WAL of the
+/// previous run, or an unused in-memory placeholder.
 #[derive(Debug)]
 pub(crate) struct WalHandle {
     initial: Wal,

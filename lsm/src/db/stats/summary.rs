@@ -116,7 +116,8 @@ pub struct Stats {
     pub compaction_count: u64,
     /// The current size of the change log's files in bytes.
     pub change_log_bytes: u64,
-    /// The size of the database's files in bytes, without the outputs of running jobs.
+    /// The disk space of the database's files in bytes, without the outputs of running jobs. Each
+    /// file counts as whole blocks of 4 KiB.
     pub disk_bytes: u64,
     /// The disk space in bytes that writes may still take: what the disk and the
     /// [quota](crate::Options::disk_quota) leave after pending flushes and compactions, and the

@@ -7,19 +7,26 @@
 //! that, a write may [wait for the target](super::target_wait).
 
 use crate::base::error::{Error, Result};
+use crate::base::key::Kind;
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
+use crate::db::write::commit::Record;
 use crate::db::write::target_wait::{JOB_WAIT, TargetPermit};
+use crate::format::batch::{BatchReader, Operation};
+use crate::job::new_tables::{KEY_COPIES, TABLE_OVERHEAD_BYTES_MAX, TableCounts};
 use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
+use crate::version::garbage::DataSize;
 use std::time::Duration;
 
 /// The bounds of a credit. The upper one limits what is written before the database notices that
 /// other programs have filled the disk.
 const CREDIT_BYTES_MIN: u64 = 64 << 10;
 const CREDIT_BYTES_MAX: u64 = 8 << 20;
+/// The size of the smallest operation: a delete of a 1-byte key.
+const OPERATION_BYTES_MIN: u64 = 4;
 /// A byte is stored in the WAL, in a table, and possibly in a change file at the same time.
 const COPIES: u64 = 3;
 /// The copies for which a write needs headroom under the target, which excludes change files.
@@ -86,7 +93,7 @@ impl DbInner {
             WriteClass::Marked => self.check_modifiable(),
             WriteClass::Delete | WriteClass::RangeDelete => {
                 self.space.has_new_garbage.store(true, Ordering::Relaxed);
-                self.check_modifiable()
+                self.check_loggable()
             }
         }
     }
@@ -100,8 +107,12 @@ impl DbInner {
 
     #[cold]
     fn await_impaired(&self, class: WriteClass) -> Result<()> {
-        self.check_modifiable()?;
+        let has_new_garbage = self.space.has_new_garbage.load(Ordering::Relaxed);
+        if class == WriteClass::Ordinary && has_new_garbage && self.health.is_recovery_deferred() {
+            self.try_resume();
+        }
         if class == WriteClass::Ordinary
+            && self.check_modifiable().is_ok()
             && self.space.has_new_garbage.swap(false, Ordering::Relaxed)
         {
             let _stall = self.begin_stall();
@@ -121,20 +132,21 @@ impl DbInner {
         self.check_impaired(class)
     }
 
-    /// Renews the credit, so that it covers a write of `bytes`. May release the commit lock to
-    /// wait.
+    /// Renews the credit, so that it covers `record`, which has `bytes`. May release the commit lock
+    /// to wait.
     #[cold]
     pub(super) fn renew_credit<'a>(
         &'a self,
         commit: MutexGuard<'a, CommitState>,
+        record @ Record { class, .. }: Record<'_>,
         bytes: u64,
-        class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
         let (mut commit, TargetPermit { mut space, allowance_bytes }) =
             self.await_target(commit, bytes, TARGET_COPIES * bytes, class == WriteClass::Ordinary)?;
-        while space.capacity.is_below(COPIES * bytes) {
+        let needed_bytes = COPIES * bytes + self.new_table_bytes(&commit, &space, record, bytes);
+        while space.capacity.is_below(needed_bytes) {
             drop(commit);
-            space = self.admit(COPIES * bytes, class)?;
+            space = self.admit(needed_bytes, class)?;
             if class == WriteClass::Marked {
                 self.record_marked_write(COPIES * bytes);
             }
@@ -156,9 +168,43 @@ impl DbInner {
             .clamp(CREDIT_BYTES_MIN, CREDIT_BYTES_MAX)
             .min(space.capacity.headroom_bytes.max(0) as u64 / (2 * COPIES))
             .min(flush_bytes.saturating_sub(commit.active.used_bytes() as u64));
-        commit.space_credit_bytes =
-            credit_bytes.min(allowance_bytes.unwrap_or(u64::MAX)).max(bytes);
+        // Even the smallest writes must not add more tables than half of the headroom can hold.
+        let table_count =
+            space.capacity.headroom_bytes.max(0) as u64 / 2 / TABLE_OVERHEAD_BYTES_MAX;
+        let TableCounts { written, possible } = space.usage.active_tables;
+        let table_credit_bytes = if possible - written > table_count {
+            table_count * OPERATION_BYTES_MIN
+        } else {
+            u64::MAX
+        };
+        let limit_bytes = allowance_bytes.unwrap_or(u64::MAX).min(table_credit_bytes);
+        commit.space_credit_bytes = credit_bytes.min(limit_bytes).max(bytes);
         Ok(commit)
+    }
+
+    /// Returns the space for the tables that `record` adds to the next flush, apart from its
+    /// entries. Returns 0 if the headroom is so large that this cannot matter.
+    fn new_table_bytes(
+        &self,
+        commit: &CommitState,
+        space: &Assessment,
+        Record { parts, count, .. }: Record<'_>,
+        bytes: u64,
+    ) -> u64 {
+        let bytes_max = u64::from(count) * TABLE_OVERHEAD_BYTES_MAX + (COPIES + KEY_COPIES) * bytes;
+        if !space.capacity.is_below(bytes_max) {
+            return 0;
+        }
+        let (encoded, read_state) = (parts.concat(), self.current.state());
+        let may_add_table = |operation: &Operation<'_>| {
+            let version = read_state.version(operation.keyspace);
+            let memtable = commit.active.memtable(operation.keyspace);
+            operation.kind != Kind::DeleteRange
+                && (memtable.is_some_and(|it| it.longest_key_bytes() < operation.key.len() as u64)
+                    || version.is_some_and(|it| !it.guard_keys().keys().is_empty()))
+        };
+        let operations = BatchReader::new(&encoded, count).flatten().filter(may_add_table);
+        self.table_overhead_bytes(operations.map(|it| (it.keyspace, it.key, it.value)))
     }
 
     /// Reserves the space of an admitted write of `bytes` while it waits for a flush, so that other
@@ -175,6 +221,7 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<Reservation<'_>> {
+        self.check_modifiable()?;
         let is_ordinary = class == WriteClass::Ordinary;
         let (mut commit, TargetPermit { mut space, .. }) =
             self.await_target(self.commit.lock(), file_bytes, file_bytes, is_ordinary)?;
@@ -272,7 +319,9 @@ impl DbInner {
         let obsolete_bytes = self.table_context.obsolete_bytes.load(Ordering::Relaxed);
         let spare_bytes = self.wal.segment_file_bytes() + self.ballast.bytes();
         let missing_bytes = bytes.saturating_add_signed(-space.capacity.headroom_bytes);
-        space.usage.data.garbage_bytes + space.usage.pending_bytes + obsolete_bytes + spare_bytes
+        let DataSize { garbage_bytes, padding_bytes, .. } = space.usage.data;
+        // Merges of small tables free a part of the padding.
+        garbage_bytes + padding_bytes + space.usage.pending_bytes + obsolete_bytes + spare_bytes
             >= missing_bytes
     }
 

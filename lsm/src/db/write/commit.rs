@@ -179,7 +179,8 @@ impl DbInner {
     ) -> Result<bool> {
         let (bytes, count, class) = (operations.bytes(), operations.len(), WriteClass::Ordinary);
         let cost = batch_cost(operations.summary());
-        let mut commit = self.lock_with_room(bytes.len(), cost, class)?;
+        let record = Record { parts: &[bytes], count, cost, class };
+        let mut commit = self.lock_with_room(record, bytes.len())?;
         self.check_none_dropped(&commit, operations)?;
         if !install(&mut commit)? {
             return Ok(false);
@@ -188,7 +189,6 @@ impl DbInner {
             self.current.publish(commit.last_sequence);
             return Ok(true);
         }
-        let record = Record { parts: &[bytes], count, cost, class };
         let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
         let result = self.commit_admitted(commit, record, bytes.len(), Durability::Buffered, apply);
         // What `install` has done is durable, so it must not stay hidden.
@@ -232,13 +232,13 @@ impl DbInner {
     #[inline]
     fn commit<E: From<Error>>(
         &self,
-        record @ Record { parts, cost, class, .. }: Record<'_>,
+        record @ Record { parts, .. }: Record<'_>,
         durability: Durability,
         check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
         apply: impl FnOnce(&Generation, SequenceNumber),
     ) -> std::result::Result<SequenceNumber, E> {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        let commit = self.lock_with_room(bytes, cost, class)?;
+        let commit = self.lock_with_room(record, bytes)?;
         check(&commit)?;
         let (first_sequence, lsn) =
             self.commit_admitted(commit, record, bytes, durability, apply)?;
@@ -250,13 +250,12 @@ impl DbInner {
         Ok(first_sequence)
     }
 
-    /// Admits a record of `bytes`, and takes the commit lock with room for `cost` in the memtables.
+    /// Admits a record of `bytes`, and takes the commit lock with room for it in the memtables.
     #[inline(always)]
     fn lock_with_room(
         &self,
+        Record { parts, count, cost, class }: Record<'_>,
         bytes: usize,
-        cost: usize,
-        class: WriteClass,
     ) -> Result<MutexGuard<'_, CommitState>> {
         self.await_acceptance(class)?;
         self.throttle_write(bytes);
@@ -264,7 +263,7 @@ impl DbInner {
         // Check again, because the health may have changed while this thread waited for the lock.
         self.check_accepts(class)?;
         if commit.space_credit_bytes < bytes as u64 || !commit.active.has_room(cost) {
-            return self.make_room(commit, bytes as u64, cost, class);
+            return self.make_room(commit, Record { parts, count, cost, class }, bytes as u64);
         }
         commit.space_credit_bytes -= bytes as u64;
         Ok(commit)
@@ -287,8 +286,9 @@ impl DbInner {
         assert!(last_sequence <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
         let time_millis = self.expiry.timeline.commit_millis();
         let lsn = match durability {
-            Durability::None => None,
-            Durability::Sync | Durability::Buffered => {
+            // A deferred recovery replaces the memtables with the contents of the WAL.
+            Durability::None if !self.health.is_recovery_deferred() => None,
+            _ => {
                 let mark_result = time_millis.map_or(Ok(()), |millis| self.wal.mark_time(millis));
                 let append_result =
                     mark_result.and_then(|()| self.wal.append(first_sequence, count, parts));
@@ -319,18 +319,22 @@ impl DbInner {
     }
 
     /// Spends the credit for a record of `bytes`, and ensures that the active generation has room
-    /// for `cost` bytes. Stalls, with the commit lock released, while space is being freed or too
+    /// for it. Stalls, with the commit lock released, while space is being freed or too
     /// many generations are waiting to be flushed.
     #[cold]
     fn make_room<'a>(
         &'a self,
         mut commit: MutexGuard<'a, CommitState>,
+        record @ Record { cost, class, .. }: Record<'_>,
         bytes: u64,
-        cost: usize,
-        class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
+        if self.health.is_recovery_deferred() {
+            // The WAL has the space for the delete, but nothing can be flushed.
+            let no_space = || Error::NoSpace { path: self.directory.clone() };
+            return commit.active.has_room(cost).then_some(commit).ok_or_else(no_space);
+        }
         if commit.space_credit_bytes < bytes {
-            commit = self.renew_credit(commit, bytes, class)?;
+            commit = self.renew_credit(commit, record, bytes)?;
         }
         commit.space_credit_bytes -= bytes;
         let mut stall = None;

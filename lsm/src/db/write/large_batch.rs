@@ -74,7 +74,9 @@ impl DbInner {
         let bytes = operations.bytes().len() as u64;
         let _span = span!("large batch", bytes = bytes);
         self.await_acceptance(class)?;
-        let _reservation = self.admit_files(bytes, bytes, class)?;
+        let entries = read_operations(operations).map(|it| (it.keyspace, it.key, it.value));
+        let needed_bytes = bytes + self.table_overhead_bytes(entries);
+        let _reservation = self.admit_files(bytes, needed_bytes, class)?;
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
         let (last_writes, ranges) = last_operations(operations);

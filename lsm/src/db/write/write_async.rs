@@ -122,7 +122,7 @@ impl DbInner {
         durability: Durability,
         check: impl FnOnce() -> bool,
     ) -> Option<WriteProgress> {
-        if let Err(error) = self.check_modifiable() {
+        if let Err(error) = self.check_loggable() {
             return Some(WriteProgress::Done(Err(error)));
         }
         let (count, bytes) = (operations.len() as usize, operations.bytes().len());
@@ -172,7 +172,7 @@ impl DbInner {
 
     /// See [`Db::sync_wal_async`](crate::Db::sync_wal_async).
     pub(crate) fn sync_wal_async(self: &Arc<Self>) -> WriteProgress {
-        match self.check_modifiable() {
+        match self.check_loggable() {
             Ok(()) => self.queue_sync(None),
             Err(error) => WriteProgress::Done(Err(error)),
         }

@@ -114,6 +114,30 @@ impl Trial {
     }
 }
 
+/// The stored form of a value.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Encoded<'a> {
+    pub(super) frame_type: u8,
+    pub(super) payload: &'a [u8],
+    pub(super) role: Role,
+}
+
+/// What a value has to do with dictionaries.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Role {
+    Alone,
+    /// It is part of the sample at this offset, which may become a dictionary.
+    Sample(u32),
+    /// It is compressed with a dictionary.
+    Dependent,
+}
+
+impl Encoded<'_> {
+    pub(super) fn alone((kind, payload): (Compression, &[u8])) -> Encoded<'_> {
+        Encoded { frame_type: kind as u8, payload, role: Role::Alone }
+    }
+}
+
 /// Chooses the stored form of each value. It must see every record of the file, in order.
 #[derive(Debug)]
 pub(super) struct Encoder {
@@ -160,8 +184,8 @@ impl Encoder {
         }
     }
 
-    /// Returns the frame type and the payload of `value`, whose record starts at `offset`.
-    pub(super) fn encode<'a>(&'a mut self, offset: u32, value: &'a [u8]) -> (u8, &'a [u8]) {
+    /// Returns the stored form of `value`, whose record starts at `offset`.
+    pub(super) fn encode<'a>(&'a mut self, offset: u32, value: &'a [u8]) -> Encoded<'a> {
         let may_use_dictionary = may_use_dictionary(self.kind, value.len());
         // A phase ends only when another value follows, so a file's last sample is never indexed.
         match &self.phase {
@@ -189,6 +213,7 @@ impl Encoder {
         } else {
             dictionaries.compress(value, is_trial)
         };
+        let mut role = Role::Alone;
         match phase {
             _ if !may_use_dictionary => {}
             Phase::Sampling(sample) => {
@@ -200,6 +225,7 @@ impl Encoder {
                 });
                 sample.content.extend_from_slice(value);
                 sample.value_count += 1;
+                role = Role::Sample(sample.offset);
             }
             Phase::Trial(trial) => {
                 let old_payload = alone.map_or(dictionaries.payload(), |(_, payload)| payload);
@@ -214,11 +240,13 @@ impl Encoder {
             Phase::Steady => {}
         }
         match (alone, dictionaries.payload()) {
-            (Some((kind, payload)), _) => (kind as u8, payload),
-            (None, payload) if payload.len() <= payload_bytes_max(value.len()) => {
-                (frame_type_with_dictionary(*kind), payload)
-            }
-            (None, _) => (Compression::None as u8, value),
+            (Some(stored), _) => Encoded { role, ..Encoded::alone(stored) },
+            (None, payload) if payload.len() <= payload_bytes_max(value.len()) => Encoded {
+                frame_type: frame_type_with_dictionary(*kind),
+                payload,
+                role: Role::Dependent,
+            },
+            (None, _) => Encoded::alone((Compression::None, value)),
         }
     }
 

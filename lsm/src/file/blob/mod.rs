@@ -3,6 +3,7 @@
 mod corrupt_values;
 mod dictionary_set;
 mod encoder;
+mod parity;
 mod read_ahead;
 mod reader;
 mod sample_schedule;

@@ -8,9 +8,10 @@
 //!
 //! A value may need a [dictionary](crate::format::blob::dictionary). Like a filter or an index, a
 //! dictionary is read on the thread that first needs it, and is always added to the block cache. If
-//! it is corrupt, so is every value that needs it.
+//! it is corrupt, it is rebuilt from the file's parity. Failing that, its values are corrupt too.
 
 use super::corrupt_values::CorruptValues;
+use super::parity::rebuild_dictionary;
 use crate::base::cache_only::{charge_expansion, check_may_read, scan_cached};
 use crate::base::error::{Error, IoContext, Result};
 use crate::base::options::Compression;
@@ -298,14 +299,25 @@ impl BlobReader {
         let (offset, length) = self.aligned_range(run);
         // The value's frame may occupy the thread's scratch buffer.
         let mut buffer = take_buffer(length);
-        self.read_into(offset, &mut buffer)?;
-        let records = frame_within(&buffer, offset, run);
-        let dictionary = match records.len() == run.bytes as usize {
-            true => decode_dictionary(self.number, run.offset.into(), records),
-            false => Err("the file is truncated within the value's dictionary".to_owned()),
-        };
+        let result = self.read_into(offset, &mut buffer).map(|()| {
+            let records = frame_within(&buffer, offset, run);
+            match records.len() == run.bytes as usize {
+                true => decode_dictionary(self.number, run.offset.into(), records),
+                false => Err("the file is truncated within the value's dictionary".to_owned()),
+            }
+        });
         recycle_buffer(buffer);
-        dictionary.map(Arc::new).map_err(|detail| self.corruption(key, pointer, detail))
+        if let Ok(Err(_)) | Err(Error::Io { .. }) = result {
+            check_may_read(self.file.path())?;
+            if let Some(dictionary) = rebuild_dictionary(&*self.file, self.number, run) {
+                // A failed read may be transient.
+                if result.is_ok() {
+                    self.mark_corrupt();
+                }
+                return Ok(Arc::new(dictionary));
+            }
+        }
+        result?.map(Arc::new).map_err(|detail| self.corruption(key, pointer, detail))
     }
 
     #[cold]

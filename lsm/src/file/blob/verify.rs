@@ -1,8 +1,10 @@
 //! Full verification of a blob file.
 
 use crate::base::error::{Error, IoContext, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::limits::{FORMAT_VERSION, IO_ALIGN};
 use crate::format::blob::dictionary::StoredValue;
+use crate::format::blob::parity::Parity;
 use crate::format::blob::{self, FRAME_BYTES_MAX, HEADER_BYTES, LENGTH_BYTES};
 use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_at};
 use std::io::ErrorKind;
@@ -17,8 +19,10 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub struct BlobCheck {
     /// Number of values, including those that no table refers to any more.
     pub values: u64,
-    /// Size of the file.
+    /// Size of the file without its parity record, as the tables record it.
     pub bytes: u64,
+    /// The format version in the header.
+    pub version: u32,
 }
 
 /// Reads blob file `number` and verifies the checksums of its header and of every value. The caller
@@ -37,22 +41,28 @@ pub fn verify(disk: &Arc<dyn Disk>, path: &Path, number: u64) -> Result<BlobChec
     let buffer = AlignedBuffer::with_capacity(0);
     let mut input = Input { file: &*file, file_bytes: bytes, offset: 0, buffer, start: 0 };
     let header = input.take(HEADER_BYTES)?.first_chunk();
-    match header.and_then(|header| blob::header_version(number, header)) {
+    let version = match header.and_then(|header| blob::header_version(number, header)) {
         None => return Err(Error::corruption(path, 0, "invalid blob file header")),
         Some(found) if found > FORMAT_VERSION => {
             return Err(Error::newer_format(path, found));
         }
-        Some(_) => {}
-    }
+        Some(version) => version,
+    };
     let mut values = 0;
     while input.offset < bytes {
         let length = input.take(LENGTH_BYTES)?.first_chunk().map_or(0, |b| u32::from_le_bytes(*b));
         let offset = input.offset;
-        StoredValue::open(number, offset, input.take(length as usize)?)
+        let stored = input.take(length as usize)?;
+        let may_be_parity =
+            version >= FormatVersion::V4.number() && offset + u64::from(length) == bytes;
+        if may_be_parity && Parity::decode(number, offset, stored).is_some() {
+            return Ok(BlobCheck { values, bytes: offset - LENGTH_BYTES as u64, version });
+        }
+        StoredValue::open(number, offset, stored)
             .map_err(|detail| Error::corruption(path, offset, detail))?;
         values += 1;
     }
-    Ok(BlobCheck { values, bytes })
+    Ok(BlobCheck { values, bytes, version })
 }
 
 /// A buffered sequential reader.

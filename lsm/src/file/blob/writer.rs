@@ -1,10 +1,12 @@
 //! Appends values to a new blob file.
 
 use super::dictionary_set::Ratio;
-use super::encoder::Encoder;
+use super::encoder::{Encoded, Encoder, Role};
+use super::parity::ParityBuilder;
 use crate::base::error::Result;
+use crate::base::format_version::FormatVersion;
 use crate::base::options::Compression;
-use crate::file::table_writer::output::Output;
+use crate::file::table_writer::output::{Output, SpaceMeter};
 use crate::format::blob::{self, BlobPointer, LENGTH_BYTES};
 use crate::format::block::frame;
 use crate::format::footer::TABLE_BYTES_MAX;
@@ -21,11 +23,13 @@ pub struct BlobWriter {
     number: u64,
     output: Output,
     encoder: Encoder,
+    /// `None` if the format has no parity, or the file no dictionaries.
+    parity: Option<ParityBuilder>,
     budget: Arc<MemoryBudget>,
 }
 
 impl BlobWriter {
-    /// Creates the file, which must not exist. Its dictionaries, and the buffer that compresses a
+    /// Creates the file, which must not exist, for a database of `version`. Its dictionaries, and the buffer that compresses a
     /// huge value, are charged to `budget`.
     ///
     /// # Errors
@@ -34,14 +38,16 @@ impl BlobWriter {
         disk: &Arc<dyn Disk>,
         path: &Path,
         number: u64,
-        compression: Compression,
+        (version, compression): (FormatVersion, Compression),
         direct: bool,
         budget: &Arc<MemoryBudget>,
     ) -> Result<BlobWriter> {
         let mut output = Output::create(disk, path, direct)?;
-        output.append(&blob::header(number))?;
+        output.append(&blob::header(number, version))?;
+        let has_parity = version >= FormatVersion::V4 && compression != Compression::None;
+        let parity = has_parity.then(ParityBuilder::default);
         let encoder = Encoder::new(compression, budget);
-        Ok(BlobWriter { number, output, encoder, budget: Arc::clone(budget) })
+        Ok(BlobWriter { number, output, encoder, parity, budget: Arc::clone(budget) })
     }
 
     /// Returns the file's number.
@@ -49,7 +55,7 @@ impl BlobWriter {
         self.number
     }
 
-    /// Returns the size of the file so far.
+    /// Returns the size of the file so far. A parity record does not count towards it.
     pub fn file_bytes(&self) -> u64 {
         self.output.offset()
     }
@@ -67,6 +73,12 @@ impl BlobWriter {
         self
     }
 
+    /// Makes writes fail for lack of space once `meter` refuses them.
+    pub(crate) fn with_meter(mut self, meter: Option<Arc<dyn SpaceMeter>>) -> BlobWriter {
+        self.output.meter = meter;
+        self
+    }
+
     /// Compresses and appends a value.
     pub fn add(&mut self, value: &[u8]) -> Result<BlobPointer> {
         let value_bytes = value.len() as u32;
@@ -76,7 +88,7 @@ impl BlobWriter {
         }
         let _charge = is_huge.then(|| self.budget.charge(MemoryCategory::Jobs, value.len() as u64));
         let stored = self.encoder.encode(self.output.offset() as u32, value);
-        let result = append(&mut self.output, self.number, stored, value_bytes);
+        let result = append(&mut self.output, &mut self.parity, self.number, stored, value_bytes);
         if is_huge {
             self.encoder.compressor.release_large_output();
         }
@@ -98,19 +110,31 @@ impl BlobWriter {
     ) -> Result<BlobPointer> {
         let ratio = Ratio { stored_bytes: payload.len(), raw_bytes: value_bytes as usize };
         self.encoder.skip(self.output.offset() as u32, ratio);
-        append(&mut self.output, self.number, (kind as u8, payload), value_bytes)
+        append(
+            &mut self.output,
+            &mut self.parity,
+            self.number,
+            Encoded::alone((kind, payload)),
+            value_bytes,
+        )
     }
 
     /// Syncs the file. Its name is not durable until the caller syncs the directory.
-    pub fn finish(self) -> Result<()> {
+    pub fn finish(mut self) -> Result<()> {
+        if let Some(record) =
+            self.parity.and_then(|it| it.finish(self.number, self.output.offset()))
+        {
+            self.output.append(&record)?;
+        }
         self.output.finish()
     }
 }
 
 fn append(
     output: &mut Output,
+    parity: &mut Option<ParityBuilder>,
     file: u64,
-    (frame_type, payload): (u8, &[u8]),
+    Encoded { frame_type, payload, role }: Encoded<'_>,
     value_bytes: u32,
 ) -> Result<BlobPointer> {
     let offset = output.offset() + LENGTH_BYTES as u64;
@@ -120,9 +144,17 @@ fn append(
     let padding = &[0; blob::PADDING_BYTES_MAX][..padding_bytes];
     let bytes = (unpadded_bytes + padding_bytes) as u32;
     assert!(offset + u64::from(bytes) < TABLE_BYTES_MAX, "a blob file must be split earlier");
+    let trailer = frame::padded_trailer(file, offset, (payload, padding), frame_type);
+    match (parity, role) {
+        (Some(parity), Role::Dependent) => parity.note_use(payload),
+        (Some(parity), Role::Sample(start)) => {
+            parity.extend_sample(start, &[&bytes.to_le_bytes(), payload, padding, &trailer]);
+        }
+        _ => {}
+    }
     output.append(&bytes.to_le_bytes())?;
     output.append(payload)?;
     output.append(padding)?;
-    output.append(&frame::padded_trailer(file, offset, (payload, padding), frame_type))?;
+    output.append(&trailer)?;
     Ok(BlobPointer { file, frame: BlockHandle { offset: offset as u32, bytes }, value_bytes })
 }

@@ -57,16 +57,62 @@ pub fn walk(
     number: FileNumber,
     durable: u64,
 ) -> Result<WalkResult> {
-    let path = name::manifest(directory, number);
-    let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?
-        .ok_or_else(|| Error::corruption(&path, 0, "the manifest does not exist"))?;
-    let format_version = check_header(&path, number, &bytes)?;
+    walk_file(disk, &name::manifest(directory, number), number, durable)
+}
+
+/// Like [`walk`], for the file at `path`, which may be the manifest's mirror.
+///
+/// # Errors
+/// Same as [`walk`].
+pub fn walk_file(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    number: FileNumber,
+    durable: u64,
+) -> Result<WalkResult> {
+    let bytes = read_file(disk, path, MANIFEST_BYTES_MAX)?
+        .ok_or_else(|| Error::corruption(path, 0, "the manifest does not exist"))?;
+    walk_copies(path, number, durable, &bytes, &[])
+}
+
+/// Like [`walk`], but takes the header and the records that are invalid or missing from the
+/// manifest's mirror. The manifest may also be unreadable.
+///
+/// # Errors
+/// Same as [`walk`], if the mirror cannot replace what is lost.
+pub fn walk_with_mirror(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    number: FileNumber,
+    durable: u64,
+) -> Result<WalkResult> {
+    let paths = name::manifest_files(directory, number);
+    match paths.each_ref().map(|path| read_file(disk, path, MANIFEST_BYTES_MAX)) {
+        [bytes, Ok(Some(mirror))] => {
+            let bytes = bytes.ok().flatten().unwrap_or_default();
+            walk_copies(&paths[0], number, durable, &bytes, &mirror)
+        }
+        _ => walk(disk, directory, number, durable),
+    }
+}
+
+fn walk_copies(
+    path: &Path,
+    number: FileNumber,
+    durable: u64,
+    bytes: &[u8],
+    mirror: &[u8],
+) -> Result<WalkResult> {
+    let format_version = check_header(path, number, bytes)
+        .or_else(|error| check_header(path, number, mirror).map_err(|_| error))?;
     let mut records = Vec::new();
     let mut offset = HEADER_BYTES;
     let mut corruption = None;
-    let decode = |offset: usize| decode_record(number, offset, &bytes[offset..]);
+    let decode = |offset: usize| {
+        [bytes, mirror].into_iter().find_map(|it| decode_record(number, offset, it.get(offset..)?))
+    };
     while let Some(record @ Record { durable, payload, .. }) = decode(offset) {
-        match record.edit(&path, offset) {
+        match record.edit(path, offset) {
             Ok(edit) => records.push(WalkedRecord { offset: offset as u64, durable, edit }),
             Err(error) => {
                 corruption = Some(error);
@@ -76,16 +122,16 @@ pub fn walk(
         offset += RECORD_HEADER_BYTES + payload.len();
     }
     let end = offset as u64;
-    let later_records = (offset + 1..bytes.len()).filter_map(decode);
+    let later_records = (offset + 1..bytes.len().max(mirror.len())).filter_map(decode);
     let durable_end = later_records.map(|record| record.durable).max().unwrap_or(0).max(durable);
     if corruption.is_none() && durable_end > end {
         let detail = format!(
             "the records end here, but the manifest was durable up to offset {durable_end}"
         );
-        corruption = Some(Error::corruption(&path, end, detail));
+        corruption = Some(Error::corruption(path, end, detail));
     }
     if corruption.is_none() && records.iter().all(|record| record.edit.is_none()) {
-        corruption = Some(Error::corruption(&path, end, "the manifest has no readable edit"));
+        corruption = Some(Error::corruption(path, end, "the manifest has no readable edit"));
     }
     Ok(WalkResult { format_version, records, end, file_bytes: bytes.len() as u64, corruption })
 }

@@ -115,6 +115,27 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
     Ok(verifier.totals)
 }
 
+impl TableReader {
+    /// Returns the data blocks that the readable parts of the index list, in file order.
+    pub fn known_blocks(&self) -> Vec<BlockHandle> {
+        let handles =
+            |index: &Index| (0..index.count()).map(|i| index.handle(i)).collect::<Vec<_>>();
+        let list = |LoadedMetadata { top_index, .. }: &LoadedMetadata| {
+            if !self.has_stored_partitions {
+                return handles(top_index);
+            }
+            let partitions = handles(top_index).into_iter().flat_map(|it| self.read_partition(it));
+            partitions.flat_map(|partition| handles(&partition)).collect()
+        };
+        match &self.metadata {
+            Metadata::Pinned(pinned) => list(pinned),
+            Metadata::Paged(footer) => {
+                self.load_metadata(footer).map_or(Vec::new(), |it| list(&it))
+            }
+        }
+    }
+}
+
 /// Checks that the padding before the tail is all zeros. No checksum covers it. Other bytes there
 /// are harmless, but show that the file was modified.
 fn verify_padding(table: &TableReader, top_index: &Index) -> Result<()> {

@@ -21,6 +21,12 @@ const DEPTH: usize = 4;
 
 const _: () = assert!(BUFFER_BYTES.is_multiple_of(IO_ALIGN));
 
+/// Limits the disk space that a job's files take.
+pub trait SpaceMeter: std::fmt::Debug + Send + Sync {
+    /// Counts `bytes` that are about to be written. Returns false if there is no room for them.
+    fn charge(&self, bytes: u64) -> bool;
+}
+
 /// Appends to a new file. Used for tables, change files and file copies.
 #[derive(Debug)]
 pub(in crate::file) struct Output {
@@ -32,6 +38,7 @@ pub(in crate::file) struct Output {
     buffer: AlignedBuffer,
     buffer_offset: u64,
     first_error: Option<Error>,
+    pub(in crate::file) meter: Option<Arc<dyn SpaceMeter>>,
 }
 
 impl Output {
@@ -49,6 +56,7 @@ impl Output {
             buffer: AlignedBuffer::with_capacity(BUFFER_BYTES),
             buffer_offset: 0,
             first_error: None,
+            meter: None,
         })
     }
 
@@ -94,6 +102,9 @@ impl Output {
 
     /// Submits the current buffer and replaces it with an empty one.
     fn submit_buffer(&mut self) -> Result<()> {
+        if self.meter.as_ref().is_some_and(|meter| !meter.charge(self.buffer.len() as u64)) {
+            self.first_error.get_or_insert(Error::NoSpace { path: self.file.path().to_owned() });
+        }
         if let Some(error) = &self.first_error {
             return Err(error.clone());
         }

@@ -14,6 +14,14 @@ use std::ops::Range;
 /// Size of a sync mark or a time mark.
 const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
 
+/// Appends leave a quarter of the ring buffer free, up to this size, for a resumed WAL.
+const RESERVE_BYTES_MAX: u64 = 256 << 10;
+
+/// Returns the number of undrained bytes that a ring buffer of `capacity` accepts.
+fn usable_bytes(capacity: u64) -> u64 {
+    capacity - (capacity / 4).min(RESERVE_BYTES_MAX)
+}
+
 /// State of the append path, protected by the appender lock.
 #[derive(Debug)]
 pub(super) struct Appender {
@@ -59,10 +67,16 @@ impl RecordParts<'_> {
 
 impl Appender {
     pub(super) fn new(lsn: Lsn, options: &WalOptions) -> Appender {
+        let appender = Appender::with_limit(lsn, lsn + usable_bytes(options.ring_bytes));
+        Appender { segment_end: lsn + options.segment_bytes, ..appender }
+    }
+
+    /// Returns an appender that starts no segment.
+    pub(super) fn with_limit(lsn: Lsn, limit: Lsn) -> Appender {
         Appender {
             lsn,
-            limit: lsn + options.ring_bytes,
-            segment_end: lsn + options.segment_bytes,
+            limit,
+            segment_end: Lsn::MAX,
             marked_lsn: lsn,
             written_lsn: lsn,
             marked_millis: 0..0,
@@ -141,8 +155,9 @@ impl Wal {
 
     /// Writes the appended bytes to a file, so that they survive a process crash although the ring
     /// buffer is not mapped.
-    fn write_unmapped(&self, appender: &mut Appender) -> Result<()> {
-        let from = appender.written_lsn.max(self.drained.0.load(Ordering::Acquire));
+    pub(super) fn write_unmapped(&self, appender: &mut Appender) -> Result<()> {
+        let drained = if self.is_resumed { 0 } else { self.drained.0.load(Ordering::Acquire) };
+        let from = appender.written_lsn.max(drained);
         // SAFETY: we hold the appender lock, and never append beyond `drained + capacity`.
         let mirrored = unsafe { self.ring.write_mirror(from..appender.lsn) };
         if !mirrored.map_err(|error| self.handle_write_error(error))? {
@@ -310,15 +325,19 @@ impl Wal {
 
     #[cold]
     fn make_room_slow(&self, appender: &mut Appender, bytes: u64) -> Result<()> {
-        debug_assert!(bytes + IO_ALIGN as u64 <= self.ring.capacity());
+        let usable_bytes = usable_bytes(self.ring.capacity());
+        debug_assert!(bytes + IO_ALIGN as u64 <= usable_bytes);
         self.publish(appender);
+        if self.is_resumed {
+            return Err(Error::NoSpace { path: self.directory.clone() });
+        }
         let needed_lsn = appender.lsn + bytes;
         loop {
-            appender.limit = self.drained.0.load(Ordering::Acquire) + self.ring.capacity();
+            appender.limit = self.drained.0.load(Ordering::Acquire) + usable_bytes;
             if needed_lsn <= appender.limit {
                 return Ok(());
             }
-            self.drain_chunk(needed_lsn - self.ring.capacity())?;
+            self.drain_chunk(needed_lsn - usable_bytes)?;
         }
     }
 }

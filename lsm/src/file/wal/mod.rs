@@ -48,7 +48,8 @@
 //!   buffer, so acknowledged `Buffered` writes remain safe, and the next drain writes them again. A
 //!   sync returns `NoSpace`: its records are in the WAL but not durable, and a later sync may
 //!   succeed.
-//! - On a full disk, appends continue until the ring buffer is full. They then return `NoSpace` and
+//! - On a full disk, appends continue until the ring buffer is full, apart from a reserve for the
+//!   deletes of the next open. They then return `NoSpace` and
 //!   have no effect. A record of up to half the ring buffer is rejected before its first byte is
 //!   copied. A longer one is left incomplete, and recovery skips it. With an unmapped ring buffer
 //!   the record may be partly written already, so a Cancel fragment is appended to revoke it.
@@ -168,6 +169,8 @@ pub struct Wal {
     options: WalOptions,
     start: WalStart,
     ring: RingBuffer,
+    /// True if the WAL writes no segments, and `drained` is unused. See `recover::resume`.
+    is_resumed: bool,
     layout: SegmentLayout,
     appender: Mutex<Appender>,
     writer: Mutex<Writer>,
@@ -221,15 +224,31 @@ impl Wal {
         check_size(options.ring_bytes, RING_BYTES_MIN, "ring_bytes")?;
         check_size(options.segment_bytes, FRAME_BYTES as u64, "segment_bytes")?;
         let start = WalStart { lsn: frame_ceil(start.lsn), ..start };
+        let (appender, capacity) =
+            (Appender::new(start.lsn, &options), options.ring_bytes as usize);
+        let ring = || RingBuffer::new(&**disk, directory, start.epoch, capacity);
+        Wal::with_ring(disk, directory, options, start, reusable, appender, ring)
+    }
+
+    fn with_ring(
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        options: WalOptions,
+        start: WalStart,
+        reusable: &[u64],
+        appender: Appender,
+        ring: impl FnOnce() -> RingBuffer,
+    ) -> Result<Wal> {
+        // This frees the surplus segments, whose space the ring buffer may need.
         let writer = Writer::open(&**disk, directory, &options, reusable)?;
-        let ring = RingBuffer::new(&**disk, directory, start.epoch, options.ring_bytes as usize);
         Ok(Wal {
             disk: disk.clone(),
             directory: directory.to_owned(),
             start,
-            ring,
+            ring: ring(),
+            is_resumed: false,
             layout: SegmentLayout::new(start.lsn, options.segment_bytes),
-            appender: Mutex::new(Appender::new(start.lsn, &options)),
+            appender: Mutex::new(appender),
             segment_file_bytes: AtomicU64::new(writer.file_bytes()),
             writer: Mutex::new(writer),
             is_space_tight: AtomicBool::new(false),

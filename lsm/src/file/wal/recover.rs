@@ -21,6 +21,7 @@
 //!    record whose fragments validated.
 //! 3. Corrupt bytes cause an error or end the WAL. They never cause a panic.
 
+mod resume;
 pub(super) mod tail;
 pub mod walk;
 
@@ -59,6 +60,10 @@ pub type Apply<'a> = dyn FnMut(u64, u32, &[u8]) -> Result<()> + 'a;
 pub struct Recovered {
     /// End LSN of the last complete record.
     pub end_lsn: Lsn,
+    /// End LSN of the last fragment, which may belong to an incomplete record.
+    pub(crate) chain_end: Lsn,
+    /// The LSN of the first fragment that is whole in no segment.
+    pub(crate) first_undrained: Option<Lsn>,
     /// Upper bound on the LSNs of this WAL. The next WAL must start here or later.
     pub max_lsn: Lsn,
     /// Slot numbers of all segment files. They can be reused once the manifest no longer needs
@@ -116,6 +121,9 @@ pub fn recover(
                 continue;
             }
         };
+        if !matches!(location.copy, FrameCopy::Segment) {
+            recovered.first_undrained.get_or_insert(lsn);
+        }
         let fragment = reader.fragment(&location);
         durable_lsn = durable_lsn.max(fragment.durable_lsn().unwrap_or(0));
         let next_kind = Some(fragment.kind);
@@ -137,6 +145,7 @@ pub fn recover(
     let last_record = assembler.take_record(None).map_err(|detail| position.corruption(detail))?;
     apply_record(last_record, &mut recovered, apply)?;
 
+    recovered.chain_end = lsn;
     recovered.max_lsn = reader.lsn_upper_bound(lsn.max(durable_lsn));
     let tail = reader.search_past_end(lsn, recovered.max_lsn)?;
     durable_lsn = durable_lsn.max(tail.durable_lsn);
@@ -224,6 +233,8 @@ struct FragmentReader {
     segments: Vec<Segment>,
     /// A non-empty segment file with an invalid header.
     unreadable_path: Option<PathBuf>,
+    /// The segment files without a valid header, by slot.
+    headerless: Vec<(u64, Arc<dyn File>)>,
     /// Contents of the ring buffer. Empty if it is missing or belongs to another epoch.
     ring: Vec<u8>,
     /// Durable LSN from the ring buffer's header, or 0.
@@ -250,6 +261,7 @@ impl FragmentReader {
             slots: Vec::new(),
             segments: Vec::new(),
             unreadable_path: None,
+            headerless: Vec::new(),
             ring: Vec::new(),
             durable_lsn: 0,
             window: AlignedBuffer::zeroed(0),
@@ -263,13 +275,18 @@ impl FragmentReader {
                 _ => {}
             }
         }
-        tiny_sort::stable::sort_by_key(&mut reader.segments, |segment| segment.header.base);
-        if let Some(capacity_max) =
-            reader.segments.iter().map(|segment| segment.header.capacity).max()
-        {
-            reader.window = AlignedBuffer::zeroed(capacity_max.min(WINDOW_BYTES as u64) as usize);
-        }
+        reader.order_segments();
         Ok(reader)
+    }
+
+    /// Sorts the segments, and allocates the window for them.
+    fn order_segments(&mut self) {
+        tiny_sort::stable::sort_by_key(&mut self.segments, |segment| segment.header.base);
+        if let Some(capacity_max) =
+            self.segments.iter().map(|segment| segment.header.capacity).max()
+        {
+            self.window = AlignedBuffer::zeroed(capacity_max.min(WINDOW_BYTES as u64) as usize);
+        }
     }
 
     fn open_segment(&mut self, disk: &dyn Disk, slot: u64, mode: OpenMode) -> Result<()> {
@@ -288,8 +305,13 @@ impl FragmentReader {
             Err(HeaderError::NewerFormat(version)) => {
                 return Err(Error::newer_format(&path, version));
             }
-            Err(HeaderError::Invalid) if !is_zero(&block) => self.unreadable_path = Some(path),
-            Ok(_) | Err(HeaderError::Invalid) => {}
+            Err(HeaderError::Invalid) => {
+                self.headerless.push((slot, file));
+                if !is_zero(&block) {
+                    self.unreadable_path = Some(path);
+                }
+            }
+            Ok(_) => {}
         }
         Ok(())
     }
@@ -301,17 +323,20 @@ impl FragmentReader {
         let file = disk.open(&path, OpenMode::READ).map_err(read_error)?;
         let mut block = vec![0; WAL_HEADER_BYTES];
         let bytes_read = read_at(&*file, 0, &mut block)?;
+        let size = file.size().map_err(read_error)?.saturating_sub(WAL_HEADER_BYTES as u64);
         let header = match RingHeader::decode(&block[..bytes_read]) {
             Ok(header) => header,
             Err(HeaderError::NewerFormat(version)) => {
                 return Err(Error::newer_format(&path, version));
             }
-            Err(HeaderError::Invalid) => return Ok(()),
+            // The checksums of the fragments show whether this guess is right.
+            Err(HeaderError::Invalid) => {
+                RingHeader { epoch: self.epoch, capacity: size - size % FRAME }
+            }
         };
         if header.epoch > self.epoch {
             return Err(self.future_epoch_error(&path, header.epoch));
         }
-        let size = file.size().map_err(read_error)?.saturating_sub(WAL_HEADER_BYTES as u64);
         if planted(Bug::WalRingNotReplayed) {
             return Ok(());
         }

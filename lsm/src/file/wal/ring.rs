@@ -71,24 +71,43 @@ impl RingBuffer {
         let length = WAL_HEADER_BYTES + capacity;
         let path = directory.join(name::RING);
         let header = RingHeader { epoch, capacity: capacity as u64 }.encode();
-        let (memory, data, mirror) = match disk.map_shared(&path, length) {
+        match disk.map_shared(&path, length) {
             Ok(map) if map.length() >= length => {
                 // SAFETY: the mapping has at least `length` bytes and is not shared yet.
                 let data = unsafe {
                     map.pointer().copy_from_nonoverlapping(header.as_ptr(), header.len());
                     map.pointer().add(WAL_HEADER_BYTES)
                 };
-                (Memory::Mapped(map), data, None)
+                RingBuffer::with_memory(Memory::Mapped(map), data, None, epoch, capacity)
             }
-            _ => {
-                let mut buffer = AlignedBuffer::zeroed(capacity);
-                let data = buffer.as_mut_ptr();
-                // Without a mirror, appends are written to the segments, which report any
-                // persistent error.
-                let mirror = open_mirror(disk, &path, &header, length as u64).ok();
-                (Memory::Plain(buffer), data, mirror)
-            }
-        };
+            // Without a mirror, appends are written to the segments, which report any persistent
+            // error.
+            _ => RingBuffer::with_mirror(
+                open_mirror(disk, &path, &header, length as u64).ok(),
+                epoch,
+                capacity,
+            ),
+        }
+    }
+
+    /// Returns a ring buffer in ordinary memory. The file `mirror` must have its header.
+    pub(super) fn with_mirror(
+        mirror: Option<Arc<dyn File>>,
+        epoch: u64,
+        capacity: usize,
+    ) -> RingBuffer {
+        let mut buffer = AlignedBuffer::zeroed(capacity);
+        let data = buffer.as_mut_ptr();
+        RingBuffer::with_memory(Memory::Plain(buffer), data, mirror, epoch, capacity)
+    }
+
+    fn with_memory(
+        memory: Memory,
+        data: *mut u8,
+        mirror: Option<Arc<dyn File>>,
+        epoch: u64,
+        capacity: usize,
+    ) -> RingBuffer {
         let (access, durable_lsn_access) = (RangeAccess::default(), RangeAccess::default());
         RingBuffer {
             memory,
@@ -123,6 +142,10 @@ impl RingBuffer {
             lsn += length;
         }
         Ok(true)
+    }
+
+    pub(super) fn mirror(&self) -> Option<&dyn File> {
+        self.mirror.as_deref()
     }
 
     /// Makes pages ahead of the appender resident, which spares it their page faults. `appended` is
@@ -236,6 +259,8 @@ fn open_mirror(
     let file = disk.open(path, OpenMode { exclusive: false, ..OpenMode::CREATE })?;
     if file.size()? < length {
         file.set_size(length)?;
+        // Otherwise the file is sparse, and its writes need free space.
+        let _best_effort = file.reserve(length);
     }
     write_full(&*file, 0, header, false)?;
     Ok(file)

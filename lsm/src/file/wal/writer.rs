@@ -212,6 +212,9 @@ impl Wal {
 
     /// Makes everything appended so far durable. Called only by the leader of a sync group.
     pub(super) fn make_durable(&self) -> Result<()> {
+        if self.is_resumed {
+            return self.sync_ring();
+        }
         let mut writer = self.writer.lock();
         let writer = &mut *writer;
         self.check_usable()?;
@@ -463,7 +466,7 @@ impl Wal {
 
     /// Poisons the WAL after a failed sync. Always uses `Error::Io`, because a sync is never
     /// retryable, even on a full disk.
-    fn poison_sync(&self, path: &Path, error: io::Error) -> Error {
+    pub(super) fn poison_sync(&self, path: &Path, error: io::Error) -> Error {
         let source = Arc::new(error);
         self.poison(Error::Io { operation: "sync", path: path.to_owned(), source })
     }

@@ -139,6 +139,10 @@ impl File for FaultFile {
         self.inner.set_size(size)
     }
 
+    fn reserve(&self, size: u64) -> io::Result<()> {
+        self.inner.reserve(size)
+    }
+
     fn direct(&self) -> bool {
         self.inner.direct()
     }

@@ -210,6 +210,16 @@ impl File for PosixFile {
         }
     }
 
+    fn reserve(&self, size: u64) -> io::Result<()> {
+        let length = libc::off_t::try_from(size).map_err(io::Error::other)?;
+        let (descriptor, mode) = (self.file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE);
+        // SAFETY: the descriptor is open, and the call takes no pointers.
+        retry(|| match unsafe { libc::fallocate(descriptor, mode, 0, length) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        })
+    }
+
     fn direct(&self) -> bool {
         self.direct
     }

@@ -70,7 +70,7 @@ impl SimFile {
         } else {
             state.random.below(bytes.len() as u64 + 1) as usize / SECTOR_BYTES * SECTOR_BYTES
         };
-        let size = state.inode(self.id).size();
+        let size = state.inode(self.id).allocated_size();
         let growth = state.growth(size, offset + length as u64);
         if state.free_bytes.is_none_or(|free| free >= growth) && state.reserve_space(growth) {
             let sequence = state.allocate_sequence();
@@ -86,7 +86,7 @@ impl SimFile {
         offset: u64,
         length: usize,
     ) -> io::Result<usize> {
-        let size = state.inode(self.id).size();
+        let size = state.inode(self.id).allocated_size();
         let growth = state.growth(size, offset + length as u64);
         if state.reserve_space(growth) {
             return Ok(length);
@@ -182,15 +182,31 @@ impl File for SimFile {
             CallOutcome::PowerCut => Err(errno(libc::EIO)),
             _ => Ok(()),
         };
-        let old_size = state.inode(self.id).size();
-        let (growth, shrinkage) = (state.growth(old_size, size), state.growth(size, old_size));
+        let inode = state.inode(self.id);
+        let reserved_bytes = if size < inode.size() { 0 } else { inode.reserved_bytes };
+        let (old, new) = (inode.allocated_size(), size.max(reserved_bytes));
+        let (growth, shrinkage) = (state.growth(old, new), state.growth(new, old));
         if !state.reserve_space(growth) {
             return Err(errno(libc::ENOSPC));
         }
         state.release_space(shrinkage);
         let sequence = state.allocate_sequence();
         state.inode(self.id).set_size(sequence, size);
+        state.inode(self.id).reserved_bytes = reserved_bytes;
         result
+    }
+
+    /// Changes no contents, so it is not counted as a call, and only a full disk makes it fail.
+    fn reserve(&self, size: u64) -> io::Result<()> {
+        self.check_writable()?;
+        let mut state = self.state.lock();
+        let old_size = state.inode(self.id).allocated_size();
+        let growth = state.growth(old_size, size);
+        if state.free_bytes.is_some_and(|free| free < growth) || !state.reserve_space(growth) {
+            return Err(errno(libc::ENOSPC));
+        }
+        state.inode(self.id).reserved_bytes = size.max(old_size);
+        Ok(())
     }
 
     fn direct(&self) -> bool {

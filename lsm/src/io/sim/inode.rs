@@ -192,6 +192,8 @@ pub(super) struct Inode {
     durable: Arc<Vec<u8>>,
     pub(super) changes: VecDeque<Change>,
     pub(super) map: Option<Map>,
+    /// The space that is allocated whatever the size. A truncation or a power cut resets it.
+    pub(super) reserved_bytes: u64,
     /// The number of open handles. The inode is kept while there are any.
     pub(super) handle_count: usize,
     /// Set once the file has no name and no open handle, and its space has been released.
@@ -217,6 +219,11 @@ impl Inode {
 
     pub(super) fn size(&self) -> u64 {
         self.contents.len() as u64
+    }
+
+    /// Returns the number of bytes for which space is allocated.
+    pub(super) fn allocated_size(&self) -> u64 {
+        self.size().max(self.reserved_bytes)
     }
 
     /// Copies the visible contents at `offset` into `target`. Returns the number of bytes copied.

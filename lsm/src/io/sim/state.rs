@@ -256,7 +256,7 @@ impl State {
         if let Some(inode) = self.inodes.get_mut(&file).filter(|i| i.handle_count == 0 && !i.freed)
         {
             inode.freed = true;
-            let bytes = inode.size();
+            let bytes = inode.allocated_size();
             self.release_space(self.growth(0, bytes));
         }
     }
@@ -266,7 +266,7 @@ impl State {
         self.inodes
             .values()
             .filter(|inode| !inode.freed)
-            .map(|inode| self.growth(0, inode.size()))
+            .map(|inode| self.growth(0, inode.allocated_size()))
             .sum()
     }
 

@@ -13,6 +13,7 @@ use crate::base::key::SEQUENCE_MAX;
 use crate::base::limits::LEVEL_COUNT;
 use crate::job::pick::inputs::pick_level0;
 use crate::job::pick::{CompactionAction, CompactionPlan, Picker};
+use crate::job::space::Room;
 
 impl Picker<'_> {
     /// Estimates the disk space that `plan` takes while it runs.
@@ -33,8 +34,12 @@ impl Picker<'_> {
         if self.fits(&plan) {
             return Some(plan);
         }
-        let is_possible =
-            |plan: &CompactionPlan| self.output_bytes(plan) <= self.context.room.max_bytes;
+        // Only a step that may free space can take the last of it.
+        let Room { safe_bytes, max_bytes, .. } = self.context.room;
+        let is_possible = |plan: &CompactionPlan| {
+            self.output_bytes(plan)
+                <= if plan.is_growing() { safe_bytes.min(max_bytes) } else { max_bytes }
+        };
         self.first_step(&plan).filter(is_possible).or(Some(plan).filter(is_possible))
     }
 

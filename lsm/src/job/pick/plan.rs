@@ -2,12 +2,16 @@
 
 use crate::base::key::KeyspaceId;
 use crate::base::options::KeyspaceOptions;
+use crate::job::new_tables::TABLE_OVERHEAD_BYTES_MAX;
 use crate::job::pick::inputs::key_range_of;
 use crate::job::space::DISK_BLOCK_BYTES;
 use crate::version::garbage::share_of;
 use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
+
+/// Keeps estimates from overflowing. No disk holds a table that grows this much.
+const GROWTH_FACTOR_MAX: u64 = 1 << 24;
 
 /// What a compaction does with its inputs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -83,11 +87,7 @@ impl CompactionPlan {
         let is_bottommost = self.is_bottommost();
         for (level, table) in &self.inputs {
             let info = table.info();
-            let references = info.blob_references.iter();
-            let relocated = references
-                .filter(|reference| self.relocated_files.binary_search(&reference.number).is_ok());
-            written_bytes +=
-                info.file_bytes + relocated.map(|reference| reference.bytes).sum::<u64>();
+            written_bytes += self.rewritten_bytes(table).saturating_mul(table.growth_factor());
             total_bytes += info.total_bytes();
             dropped_bytes += share_of(info, table.deleted_bytes());
             if is_bottommost {
@@ -98,6 +98,37 @@ impl CompactionPlan {
         let dropped_share = (dropped_bytes as f64 / total_bytes.max(1) as f64).min(1.0) * 0.875;
         let kept_share = if keeps_all { 1.0 } else { 1.0 - dropped_share };
         (written_bytes as f64 * kept_share) as u64 + self.split_count() * DISK_BLOCK_BYTES
+    }
+
+    /// Returns the size of `table` and of those of its values that are relocated.
+    fn rewritten_bytes(&self, table: &Table) -> u64 {
+        let references = table.info().blob_references.iter();
+        let relocated =
+            references.filter(|it| self.relocated_files.binary_search(&it.number).is_ok());
+        table.info().file_bytes + relocated.map(|reference| reference.bytes).sum::<u64>()
+    }
+
+    /// Returns the most that the compaction writes if its entries keep their size. They can grow
+    /// through new options, a merge operator or a compaction filter.
+    pub(crate) fn steady_bytes(&self) -> u64 {
+        let bytes: u64 = self.inputs.iter().map(|(_, table)| self.rewritten_bytes(table)).sum();
+        let table_count = self.inputs.len() as u64 + self.split_count();
+        bytes + bytes / 64 + table_count * TABLE_OVERHEAD_BYTES_MAX
+    }
+
+    /// Returns true if an earlier compaction of an input has outgrown its space.
+    pub(crate) fn is_growing(&self) -> bool {
+        self.inputs.iter().any(|(_, table)| table.growth_factor() > 1)
+    }
+
+    /// Records that the compaction had no room for more than `written_bytes`. The estimates for its
+    /// inputs at least double, so a compaction that cannot fit is soon no longer picked.
+    pub(crate) fn record_overflow(&self, written_bytes: u64) {
+        let bytes: u64 = self.inputs.iter().map(|(_, table)| self.rewritten_bytes(table)).sum();
+        for (_, table) in &self.inputs {
+            let factor = 2 * table.growth_factor().max(written_bytes / bytes.max(1));
+            table.set_growth_factor(factor.min(GROWTH_FACTOR_MAX));
+        }
     }
 
     /// Returns how often `overlap_bytes_max` splits the output at most.

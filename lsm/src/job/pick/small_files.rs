@@ -4,11 +4,15 @@
 //! Only files of similar size are merged, so the number of times that a byte is rewritten is
 //! logarithmic.
 
+use crate::base::disk_blocks::DISK_BLOCK_BYTES;
 use crate::base::limits::LEVEL_COUNT;
+use crate::base::options::KeyspaceOptions;
+use crate::job::new_tables::is_crowded;
 use crate::job::pick::inputs::Inputs;
 use crate::job::pick::level_size::weight;
-use crate::job::pick::{CompactionAction, CompactionPlan, Picker};
+use crate::job::pick::{CompactionAction, CompactionPlan, PickContext, Picker};
 use crate::version::table::Table;
+use crate::version::tables::Version;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,6 +23,29 @@ pub(super) const RUN_MIN: usize = 8;
 const LOADED_TABLE_COUNT_MAX: usize = 1024;
 /// A blob file of this size is never small, so that flushes of full memtables are not rewritten.
 const SMALL_BLOB_FILE_BYTES: u64 = 256 << 10;
+
+/// The tiny L0 tables of a crowded database are merged once they waste the size of their keyspace's
+/// tables divided by this.
+const WASTE_DIVISOR: u64 = 16;
+
+/// Returns true if L0 should be merged because the blocks of its tables are mostly unused, or are a
+/// large part of the keyspace. Their handles also take more memory than their data.
+pub(super) fn wastes_blocks(
+    version: &Version,
+    options: &KeyspaceOptions,
+    context: PickContext,
+) -> bool {
+    let level0_count = version.level(0).tables().len();
+    if level0_count == 0 || !is_crowded(context.keyspace_count) {
+        return false;
+    }
+    let is_due = match context.effort.is_urgent() || context.writes_idle {
+        true => version.table_count() > 1,
+        false => level0_count >= options.level0_tables as usize,
+    };
+    let table_bytes = version.levels().iter().map(|it| it.bytes() - it.blob_bytes()).sum::<u64>();
+    is_due && level0_count as u64 * DISK_BLOCK_BYTES / 2 >= table_bytes / WASTE_DIVISOR
+}
 
 impl Picker<'_> {
     /// Returns the small blob files that a merge of `inputs` relocates, in ascending order. No

@@ -212,11 +212,14 @@ impl VersionSet {
             };
             state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
         }
-        // New options or guard keys may allow the merges that earlier splits have ruled out.
+        // New options or guard keys may allow the merges that earlier outputs have ruled out.
         let guarded_ids = edit.guard_keys.iter().map(|(id, _)| *id);
         let changed_ids = edit.keyspaces.iter().map(|record| record.id).chain(guarded_ids);
         for state in changed_ids.filter_map(|id| self.keyspaces.get(id)) {
-            state.version.tables().for_each(|(_, table)| table.record_split(0));
+            for (_, table) in state.version.tables() {
+                table.record_split(0);
+                table.set_growth_factor(1);
+            }
         }
         for (id, sequence) in &edit.expiry_sequences {
             let state = self.validated_keyspace(*id);

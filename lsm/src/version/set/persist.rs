@@ -22,6 +22,21 @@ impl VersionSet {
         self.writer.as_ref().map_or(0, ManifestWriter::file_bytes)
     }
 
+    /// Returns the disk space of that manifest and its mirror.
+    pub fn manifest_disk_bytes(&self) -> u64 {
+        self.writer.as_ref().map_or(0, ManifestWriter::disk_bytes)
+    }
+
+    /// Opens the manifest from which the set was recovered for further edits, for a disk that has
+    /// no room for a new one. Returns its number, or `None` if it cannot be continued.
+    pub(crate) fn resume(&mut self) -> Result<Option<FileNumber>> {
+        let Some(position) = self.recovered_position else { return Ok(None) };
+        self.writer =
+            ManifestWriter::resume(&self.context.disk, &self.context.directory, position)?;
+        self.snapshot_bytes = self.manifest_bytes();
+        Ok(self.manifest_number())
+    }
+
     /// Returns true if the manifest has grown enough to be rewritten. On a disk that has only
     /// `spare_bytes` for it, that is earlier.
     pub fn needs_rewrite(&self, spare_bytes: u64) -> bool {
@@ -122,7 +137,8 @@ impl VersionSet {
     /// # Errors
     /// Returns an I/O error if `CURRENT` cannot be updated. No data is lost in that case.
     pub fn close(&mut self) -> Result<()> {
-        let Some(writer) = self.writer.take() else { return Ok(()) };
+        let Some(mut writer) = self.writer.take() else { return Ok(()) };
+        writer.sync_mirror();
         writer.make_current(&self.context.disk, &self.context.directory)
     }
 

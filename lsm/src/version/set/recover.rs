@@ -46,6 +46,7 @@ impl VersionSet {
         }
         set.next_file_number = set.next_file_number.max(contents.number.0 + 1);
         set.is_recovering = false;
+        set.recovered_position = Some(contents.position);
         set.check_counters()?;
         Ok(set)
     }

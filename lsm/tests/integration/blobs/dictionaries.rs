@@ -18,7 +18,7 @@ pub(super) fn one_file_options() -> Options {
     options
 }
 
-pub(super) fn documents(count: u64, bytes: usize) -> Vec<Vec<u8>> {
+pub(crate) fn documents(count: u64, bytes: usize) -> Vec<Vec<u8>> {
     mixed_documents(count, bytes, |_| 0)
 }
 

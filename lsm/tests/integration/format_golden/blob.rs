@@ -30,22 +30,26 @@ pub struct Record {
 /// The records of a blob file, by the offset of their frames.
 pub type BlobFile = BTreeMap<u64, Record>;
 
-/// Decodes and checks the blob file with the file number `number`.
-pub fn decode_file(number: u64, bytes: &[u8]) -> BlobFile {
+/// Decodes and checks the blob file with the file number `number`, whose references record
+/// `file_bytes`.
+pub fn decode_file(number: u64, bytes: &[u8], file_bytes: usize) -> BlobFile {
     let mut reader = Reader::new("blob file", bytes);
     assert_eq!(reader.take(8), b"TRBLOBS\n");
-    let version = reader.version();
-    assert!(version >= 2, "version 1 has no blob files");
+    let version = reader.u32();
+    assert!((2..=4).contains(&version), "blob file: unknown version {version}");
     assert_eq!(reader.u32(), crc(number, 0, &[&bytes[..12]]));
-    let mut records = BlobFile::new();
-    while reader.position < bytes.len() {
+    let (mut records, mut runs) = (BlobFile::new(), BTreeMap::new());
+    while reader.position < file_bytes {
         let (frame_bytes, offset) = (reader.u32(), reader.position);
         let frame = reader.take(frame_bytes as usize);
         let (kind, payload, padding_bytes) = open_padded_frame(number, offset, frame);
         let is_padded = padding_bytes > 0;
         assert!(!is_padded || version >= 3 && reader.position.is_multiple_of(4096));
         let (compression, value) = match kind {
-            3 | 4 if version >= 3 => (kind, decode_with_dictionary(kind, payload, &records)),
+            3 | 4 if version >= 3 => {
+                runs.insert(Reader::new("payload", payload).uint(4), &payload[..6]);
+                (kind, decode_with_dictionary(kind, payload, &records))
+            }
             _ => decompress(kind, payload),
         };
         let frame_bytes = frame_bytes.into();
@@ -54,8 +58,27 @@ pub fn decode_file(number: u64, bytes: &[u8]) -> BlobFile {
             Record { frame_bytes, compression, value, is_padded, is_referenced: false },
         );
     }
-    assert!(!records.is_empty());
+    assert!(!records.is_empty() && reader.position == file_bytes);
+    if version >= 4 && !runs.is_empty() && file_bytes > 4096 {
+        let (frame_bytes, offset) = (reader.u32(), reader.position);
+        let frame = open_padded_frame(number, offset, reader.take(frame_bytes as usize));
+        assert!(frame == (5, &parity_payload(&bytes[..file_bytes], runs.into_values())[..], 0));
+    }
+    assert_eq!(reader.position, bytes.len());
     records
+}
+
+/// Returns the payload of the parity record that follows `bytes`, which have the encoded `runs`.
+fn parity_payload<'a>(bytes: &[u8], runs: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut payload = vec![0; 4096];
+    for run in runs {
+        let mut reader = Reader::new("run", run);
+        let (start, length) = (reader.uint(4) as usize, reader.uint(2) as usize);
+        (start..start + length).for_each(|offset| payload[offset % 4096] ^= bytes[offset]);
+        payload.extend(run);
+    }
+    payload.extend((bytes.len() as u32).to_le_bytes());
+    payload
 }
 
 /// Decodes the payload of a frame with compression 3 or 4, given the records before it.

@@ -109,9 +109,9 @@ impl Entry {
 /// `allow_orphans` permits tables, blob files and change files that the manifest does not
 /// reference, which a killed database may leave behind.
 fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
-    let number = manifest::decode_current(&files["CURRENT"]);
-    let manifest_name = format!("MANIFEST-{number:06}");
-    let manifest = manifest::decode(number, &files[&manifest_name]);
+    let manifest_number = manifest::decode_current(&files["CURRENT"]);
+    let manifest_name = format!("MANIFEST-{manifest_number:06}");
+    let manifest = manifest::decode(manifest_number, &files[&manifest_name]);
     let mut tables = TableCoverage::default();
     let mut entries = Vec::new();
     let (mut blob_files, mut blobs) = (BTreeMap::new(), BlobCoverage::default());
@@ -122,8 +122,8 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
         for (&number, &(file_bytes, _)) in &info.blob_references {
             let bytes = &files[&format!("{number:06}.blob")];
             assert!(number < manifest.next_file && !manifest.tables.contains_key(&number));
-            assert_eq!(bytes.len() as u64, file_bytes);
-            blob_files.entry(number).or_insert_with(|| blob::decode_file(number, bytes));
+            let file = blob::decode_file(number, bytes, file_bytes as usize);
+            blob_files.entry(number).or_insert(file);
         }
         for entry in table_entries.iter_mut().filter(|entry| entry.kind == POINTER_KIND) {
             let value = Pointer::decode(&entry.value).resolve(&mut blob_files, &mut blobs);
@@ -141,6 +141,10 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
             "BALLAST" => assert!(bytes.iter().all(|&byte| byte == 0)),
             "CURRENT" | "RING" => {}
             name if *name == manifest_name || name.ends_with(".wal") => {}
+            name if *name == format!("MIRROR-{manifest_number:06}") => {
+                assert!(manifest.version >= 4 && files[&manifest_name].starts_with(bytes));
+                assert!(allow_orphans || *bytes == files[&manifest_name]);
+            }
             name if name.ends_with(".chg") => {
                 let first = number.unwrap();
                 if first <= manifest.change_files_valid_up_to {
@@ -311,7 +315,7 @@ fn save_golden_if_requested(variable: &str, generator: &str, files: &Files, cont
 /// Every release must be able to read the files written by earlier releases.
 #[test]
 fn engine_reads_the_golden_databases() {
-    assert_eq!(versions(), ["v1", "v1-later", "v2", "v3", "v4"]);
+    assert_eq!(versions(), ["v1", "v1-later", "v2", "v3", "v4", "v4-later"]);
     for version in versions() {
         for io in [IoBackend::Posix, IoBackend::Auto] {
             let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Generates and checks the golden database `v4`, which covers what format version 4 adds.
+//! Generates and checks the golden databases `v4` and `v4-later`, which cover what format version 4
+//! adds. Only the second has a mirror of its manifest, and a blob file with parity.
 //!
 //! Never overwrite a golden database. To generate one for a new format version, choose a new name
 //! (the path is relative to the `lsm` directory):
@@ -15,6 +16,7 @@ use super::{
     Contents, Files, assert_matches_golden_text, decode_database, files_of, golden_files,
     save_golden_if_requested,
 };
+use crate::blobs::dictionaries::documents;
 use crate::common::{open, tiny_options};
 use crate::fixture::value;
 use treering_lsm::io::sim::SimDisk;
@@ -25,6 +27,8 @@ fn build_database() -> Result<(Files, Contents)> {
     let (disk, mut model, mut options) = (SimDisk::new(4), Contents::new(), tiny_options());
     options.format_version = Some(FormatVersion::V3);
     options.default_keyspace.blob_min_bytes = Some(100);
+    options.write_buffer_bytes = Some(64 << 10);
+    options.default_keyspace.table_bytes = 64 << 10;
     // The WAL would pad its segment at each flush.
     options.durability = Durability::None;
     let db = open(&disk, &options)?;
@@ -35,6 +39,11 @@ fn build_database() -> Result<(Files, Contents)> {
             let value = value(version.number().into(), bytes);
             db.put(&key, &value)?;
             model.insert(("default".to_owned(), key), value);
+        }
+        for (number, document) in documents(20, 1000).into_iter().enumerate() {
+            let key = format!("document/{version}/{number:02}").into_bytes();
+            db.put(&key, &document)?;
+            model.insert(("default".to_owned(), key), document);
         }
         db.flush()?;
     }
@@ -47,13 +56,15 @@ fn build_database() -> Result<(Files, Contents)> {
 fn assert_covers_version_4(files: &Files) -> Contents {
     let decoded = decode_database(files, false);
     assert_eq!((decoded.manifest.version, decoded.manifest.tables.len()), (4, 2));
-    assert_eq!(decoded.blobs.values_by_compression.iter().sum::<usize>(), 2);
+    assert!(decoded.blobs.values_by_compression[3] > 20);
+    assert!(files.keys().any(|name| name.starts_with("MIRROR")));
     decoded.contents
 }
 
 #[test]
 fn independent_reader_decodes_golden_v4() {
-    assert_matches_golden_text("v4", &assert_covers_version_4(&golden_files("v4")));
+    assert_matches_golden_text("v4", &decode_database(&golden_files("v4"), false).contents);
+    assert_matches_golden_text("v4-later", &assert_covers_version_4(&golden_files("v4-later")));
 }
 
 /// The generator must still produce a database with the same features in the current release.

@@ -13,8 +13,12 @@
 //! the correct data or a corruption error that names the modified file. Where
 //! docs/internals/format.md guarantees that a reader checks the byte, correct data is not enough:
 //! the corruption must be reported.
+//!
+//! The first cases also destroy one sector each of a larger database, and measure what a repair
+//! loses (see `sectors`).
 
 mod detection;
+mod sectors;
 mod targets;
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure, take_largest_allocation};
@@ -27,7 +31,8 @@ pub(super) const SUITE: Suite = Suite {
     number: 7,
     name: "bit-flip",
     guarantee: "A single flipped bit in any file never causes a wrong result: it is either \
-        harmless or reported as corruption of that file",
+        harmless or reported as corruption of that file. After a repair, a bad sector has cost only \
+        the entries in it",
     unit: "flips",
     ci_cases: 80,
     nightly_units: 6_000_000,
@@ -45,6 +50,7 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     else {
         return Ok(CaseStatus::Exhausted);
     };
+    sectors::destroy_and_repair(seed - 1, counters)?;
     take_largest_allocation();
     for bit in (shard..target.bit_count()).step_by(target.shard_count() as usize) {
         let with_context = |failure| format!("bit {bit} of {}: {failure}", target.name());

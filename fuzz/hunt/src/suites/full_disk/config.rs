@@ -33,7 +33,7 @@ pub(super) struct Config {
     /// The size of the volume, or the quota on a larger volume.
     pub(super) capacity_bytes: u64,
     pub(super) is_quota: bool,
-    /// Files take space in multiples of this. A quota counts their exact sizes.
+    /// Files take space in multiples of this.
     pub(super) block_bytes: u64,
     pub(super) has_threads: bool,
     pub(super) has_other_program: bool,
@@ -92,7 +92,7 @@ impl Config {
             sizes: *random.pick(&[Sizes::Default, Sizes::Default, small_sizes]),
             blob_min_bytes: *random.pick(&[None, Some(100), Some(768), Some(768)]),
             change_log_bytes: *random.pick(&[0, 0, 0, capacity_bytes / 64, capacity_bytes / 16]),
-            block_bytes: if is_quota { 1 } else { *random.pick(&[1, 4096, 4096]) },
+            block_bytes: *random.pick(&[1, 4096, 4096]),
         }
     }
 

@@ -7,7 +7,8 @@ use super::volume::Volume;
 use super::{KILL, POWER_CUT, Stop};
 use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{
-    Change, ChangeKind, Commit, CrashKind, DIRECTORY, bounds, manual_environment, scan_named,
+    Change, ChangeKind, Commit, CrashKind, DIRECTORY, bounds, check_settling, manual_environment,
+    scan_named,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -107,11 +108,15 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Crashes a last time, and checks the contents and the checksums.
+    /// Crashes a last time, and checks the contents and the checksums. Then fills the volume with a
+    /// load of a random shape.
     pub(super) fn finish(mut self) -> Result<(), TestFailure> {
         self.recover()?;
         self.volume.disk.clear_faults();
-        self.db().verify().map_err(|error| format!("verify failed: {error}"))
+        self.db().verify().map_err(|error| format!("verify failed: {error}"))?;
+        self.volume.return_space().map_err(|stop| format!("{stop:?}"))?;
+        let load = (self.random.next_u64(), 2 * self.config.capacity_bytes);
+        check_settling(&self.volume.disk, &self.config.options(), load, self.counters)
     }
 
     /// Takes a crash image and opens it. The recovery may crash too.

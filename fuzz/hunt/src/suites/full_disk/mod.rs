@@ -24,6 +24,8 @@
 //! may fail with `NoSpace`. Guarantees 5 and 6 apply again, without a reopen, once the program has
 //! returned the space and the failed jobs have been retried.
 //!
+//! Finally, a load of a random shape fills the volume again, and the database must settle.
+//!
 //! Most cases run on a simulated disk with manual background work, and replay exactly. Of 16 seeds,
 //! 2 use background threads instead, and 1 kills real processes on an ext4 image. That needs root,
 //! loop devices and `mkfs.ext4`; without them, the seed runs on the simulated disk.

@@ -6,6 +6,7 @@ use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{CrashKind, DIRECTORY};
 use std::io;
 use std::path::Path;
+use treering_lsm::file::manifest::RESERVED_BYTES;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::io::{Disk, OpenMode};
 
@@ -13,6 +14,8 @@ use treering_lsm::io::{Disk, OpenMode};
 const OTHER_FILE: &str = "/other";
 /// A volume with a quota is this many times larger than the quota.
 const QUOTA_VOLUME_FACTOR: u64 = 4;
+/// The most space that the manifests of a database reserve.
+const RESERVED_BYTES_MAX: u64 = 4 * RESERVED_BYTES;
 /// A call of the database counts as endless after this many I/O calls.
 const CALL_IO_COUNT_MAX: u64 = 500_000;
 
@@ -116,7 +119,13 @@ impl Volume {
         std::mem::replace(&mut self.disk, image).cut_power_at(0);
         (self.crash_index, self.excused_fault_count) = (u64::MAX, 0);
         match self.measure().map_err(|error| format!("cannot measure the volume: {error}"))? {
-            (used, free) if free == self.size_bytes.saturating_sub(used) => Ok(()),
+            // Files may also have space reserved beyond their end.
+            (used, free)
+                if (free..=free + RESERVED_BYTES_MAX)
+                    .contains(&self.size_bytes.saturating_sub(used)) =>
+            {
+                Ok(())
+            }
             (used, free) => Err(format!("after a crash, {used} bytes are used and {free} free")),
         }
     }

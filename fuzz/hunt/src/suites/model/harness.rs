@@ -71,7 +71,7 @@ pub(super) struct Harness {
     pub(super) disk: SimDisk,
     db: Option<Db>,
     open_count: u64,
-    options: Options,
+    pub(super) options: Options,
     /// Only one in this many `BackgroundStep` operations does any work, so that a backlog can build
     /// up.
     step_one_in: u64,

@@ -10,6 +10,9 @@
 //! - Clean closes and process crashes, some followed by a read-only open.
 //! - A raise of the format version, which nothing else may change.
 //!
+//! Some cases leave out a random half of these. Every case ends with a load of a random shape, after
+//! which the database must settle.
+//!
 //! Size limits are small enough to fill up to 7 levels. The suite also reports its coverage, such
 //! as the levels that served reads, compactions, dropped tombstones and versions kept for
 //! snapshots.
@@ -28,7 +31,9 @@ mod ttl;
 mod writes;
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
-use crate::workload::{BLOB_FLUSHES, BLOB_RELOCATIONS, count_blob_jobs};
+use crate::workload::{
+    BLOB_FLUSHES, BLOB_RELOCATIONS, check_settling, count_blob_jobs, swarm_weights,
+};
 use blob_files::BlobModel;
 use harness::Harness;
 
@@ -47,6 +52,9 @@ pub(super) const SUITE: Suite = Suite {
 
 /// The number of operations per case. Each write, each key read and each cursor move counts as one.
 const OPERATIONS_PER_CASE: u64 = 50_000;
+/// The size of the load that follows. It must hold more long keys than the smallest memory limit
+/// lets the index of one table have.
+const SHAPE_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum OperationKind {
@@ -116,18 +124,22 @@ const WEIGHTS: [(OperationKind, u64); 29] = [
 
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let mut harness = Harness::new(Random::scrambled(seed), BlobModel::new(seed))?;
-    let result = run_operations(&mut harness);
+    let result = run_operations(&mut harness, &swarm_weights(seed, WEIGHTS));
     counters.record_checked(harness.operation_count);
     result.map_err(|(kind, failure)| {
         format!("operation {} ({kind:?}): {failure}", harness.operation_count)
     })?;
     harness.finish(counters)?;
+    check_settling(&harness.disk, &harness.options, (seed, SHAPE_BYTES), counters)?;
     Ok(CaseStatus::Passed)
 }
 
-fn run_operations(harness: &mut Harness) -> Result<(), (OperationKind, TestFailure)> {
+fn run_operations(
+    harness: &mut Harness,
+    weights: &[(OperationKind, u64)],
+) -> Result<(), (OperationKind, TestFailure)> {
     while harness.operation_count < OPERATIONS_PER_CASE {
-        let kind = harness.random.weighted(&WEIGHTS);
+        let kind = harness.random.weighted(weights);
         harness.operation_count += 1;
         harness.execute(kind).map_err(|failure| (kind, failure))?;
     }

@@ -5,22 +5,29 @@
 //! ends. It can start at any segment, because the start of the WAL is unknown if the manifest is
 //! lost.
 //!
-//! When nothing validates at an LSN, the walk resumes at the next frame, up to the last LSN that
+//! A segment whose header is corrupt is located by the checksum of its first fragment.
+//!
+//! When nothing validates at an LSN, the walk tries each later byte of the frame, and then the start
+//! of each frame, up to the last LSN that
 //! the epoch can have reached. The skipped range is a *hole*: either corruption, or a segment that
 //! was released and reused.
 //!
 //! The walk changes nothing on disk.
 
 use super::{
-    Assembler, FRAGMENT_HEADER_BYTES, FragmentKind, FragmentReader, Lsn, Record, frame_ceil,
-    frame_remaining,
+    Assembler, FRAGMENT_HEADER_BYTES, FRAME, FragmentKind, FragmentReader, FrameCopy, Lsn, Record,
+    Segment, SegmentHeader, WAL_HEADER_BYTES, decode_fragment, frame_ceil, frame_remaining,
 };
-use crate::base::error::Result;
+use crate::base::error::{IoContext, Result};
+use crate::file::damaged::read_sectors;
 use crate::file::wal::WalStart;
 use crate::io::{Disk, OpenMode};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// Bounds the search for a segment's position.
+const SEARCH_BYTES_MAX: u64 = 16 << 30;
 
 /// A WAL record and its position.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +85,7 @@ pub fn walk(
 ) -> Result<WalkResult> {
     let mut reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
     let mut lsn = frame_ceil(start.lsn);
+    reader.locate_headerless(lsn)?;
     let lsn_bound = reader.lsn_upper_bound(lsn);
     let mut durable_lsn = reader.durable_lsn;
     let mut assembler = Assembler::default();
@@ -89,8 +97,13 @@ pub fn walk(
             lsn = frame_ceil(lsn);
         }
         let Some(location) = reader.find(lsn)? else {
+            let next_frame = frame_ceil(lsn + 1);
+            let searched = if gap.is_none() { lsn + 1..next_frame } else { 0..0 };
             gap.get_or_insert_with(|| gap_at(&reader, lsn, starts_segment, None));
-            lsn = frame_ceil(lsn + 1);
+            let copies = [FrameCopy::Segment, FrameCopy::Ring];
+            let is_valid =
+                |lsn: &Lsn| copies.iter().any(|it| reader.decode_from(*it, *lsn).is_some());
+            lsn = searched.into_iter().find(is_valid).unwrap_or(next_frame);
             if lsn >= lsn_bound {
                 break;
             }
@@ -131,6 +144,29 @@ pub fn walk(
     let first_gap_lsn = holes.first().unwrap_or(&end).lsns.start;
     durable_lsn = durable_lsn.max(reader.search_past_end(first_gap_lsn, lsn_bound)?.durable_lsn);
     Ok(WalkResult { holes, end, durable_lsn, has_partial_record: assembler.has_partial_record() })
+}
+
+impl FragmentReader {
+    /// Adds the segments that have no valid header, but whose first fragment belongs to a frame from
+    /// `start` on.
+    fn locate_headerless(&mut self, start: Lsn) -> Result<()> {
+        for (slot, file) in std::mem::take(&mut self.headerless) {
+            let size = file.size().context("stat", file.path())?;
+            let capacity = frame_ceil(size.saturating_sub(WAL_HEADER_BYTES as u64));
+            let frame =
+                read_sectors(&*file, WAL_HEADER_BYTES as u64..WAL_HEADER_BYTES as u64 + FRAME);
+            // The segment starts at or before the end of another, or is the first.
+            let ends = self.segments.iter().map(Segment::end);
+            let last = ends.fold(start, Lsn::max).min(start.saturating_add(SEARCH_BYTES_MAX));
+            let is_base = |base: &Lsn| decode_fragment(self.epoch, *base, &frame).is_some();
+            if let Some(base) = (start..=last).step_by(FRAME as usize).find(is_base) {
+                let header = SegmentHeader { epoch: self.epoch, slot, ordinal: 0, base, capacity };
+                self.segments.push(Segment { header, file });
+            }
+        }
+        self.order_segments();
+        Ok(())
+    }
 }
 
 fn gap_at(

@@ -1,0 +1,51 @@
+//! The mirror: a second copy of the manifest, from which repair takes the records that are corrupt
+//! in the manifest itself. A database has one from format version 4 on.
+//!
+//! It receives only records that are durable in the manifest, so whatever validates in it is
+//! correct. Nothing else depends on it, which makes its errors safe to ignore: a failed write is
+//! repeated with the next one. The kernel writes it back, and only a close or a new manifest waits
+//! for that.
+
+use crate::base::key::FileNumber;
+use crate::file::name;
+use crate::io::{self, Disk, File, OpenMode};
+use std::path::Path;
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct Mirror {
+    file: Arc<dyn File>,
+    /// The number of bytes that have been written.
+    offset: u64,
+    /// The bytes from `offset` on.
+    unwritten: Vec<u8>,
+}
+
+impl Mirror {
+    /// Opens or creates the mirror of manifest `number`, and makes `contents` its contents.
+    pub(super) fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        number: FileNumber,
+        contents: Vec<u8>,
+    ) -> Option<Mirror> {
+        let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
+        let file = disk.open(&name::mirror(directory, number), mode).ok()?;
+        if file.size().ok()? > contents.len() as u64 {
+            file.set_size(contents.len() as u64).ok()?;
+        }
+        Some(Mirror { file, offset: 0, unwritten: contents })
+    }
+
+    pub(super) fn append(&mut self, bytes: &[u8]) {
+        self.unwritten.extend_from_slice(bytes);
+        if io::write_full(&*self.file, self.offset, &self.unwritten, false).is_ok() {
+            self.offset += std::mem::take(&mut self.unwritten).len() as u64;
+        }
+    }
+
+    pub(super) fn sync(&mut self) {
+        self.append(&[]);
+        let _best_effort = self.file.sync_data();
+    }
+}

@@ -1,0 +1,105 @@
+//! Continues a recovered WAL in its ring buffer file, on a disk that has no room for a new WAL.
+//!
+//! That file is already allocated, so appends need no space. They are never drained, and end when
+//! they would overwrite the oldest byte that is in no segment. A sync syncs the file itself.
+//!
+//! The epoch stays the same, so fragments of a torn tail would still validate, and the new records
+//! could lead up to one. Everything after the recovered end is therefore erased first.
+
+use super::{FragmentReader, Recovered};
+use crate::base::clock::Clock;
+use crate::base::error::{IoContext, Result};
+use crate::base::sync::atomic::Ordering;
+use crate::file::name;
+use crate::file::wal::appender::Appender;
+use crate::file::wal::ring::RingBuffer;
+use crate::file::wal::{Wal, WalOptions, WalStart};
+use crate::format::log::{FRAGMENT_HEADER_BYTES, Lsn, WAL_HEADER_BYTES};
+use crate::io::{Disk, OpenMode, write_zeros};
+use std::path::Path;
+use std::sync::Arc;
+
+const WRITE: OpenMode = OpenMode { write: true, ..OpenMode::READ };
+
+impl Wal {
+    /// Opens the WAL at `start`, which was `recovered` and has been synced, for further appends.
+    /// Returns `None` if it has no ring buffer file, or a segment is unreadable.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or written. The recovered records remain intact.
+    pub(crate) fn resume(
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        start: WalStart,
+        recovered: &Recovered,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Option<Wal>> {
+        let reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ)?;
+        let (capacity, end) = (reader.ring.len() as u64, recovered.chain_end);
+        // A segment whose header cannot be read now may hold records that recovery has found.
+        if capacity == 0 || reader.unreadable_path.is_some() {
+            return Ok(None);
+        }
+        reader.truncate_segments(&**disk, start.lsn, end)?;
+        drop(reader);
+
+        let path = directory.join(name::RING);
+        let file = disk.open(&path, WRITE).context("open", &path)?;
+        let bound = (recovered.first_undrained.unwrap_or(end) + capacity).max(end);
+        let (from, to) = (end % capacity, end % capacity + (bound - end));
+        for (from, to) in [(from, to.min(capacity)), (0, to.saturating_sub(capacity))] {
+            let write = |offset, zeros: &[u8]| {
+                file.write_at(WAL_HEADER_BYTES as u64 + offset, zeros, false)
+            };
+            write_zeros(from, to, write).context("write", &path)?;
+        }
+        file.sync_data().context("sync", &path)?;
+
+        let options = WalOptions { ring_bytes: capacity, ..WalOptions::for_write_buffer(0, clock) };
+        let ring = || RingBuffer::with_mirror(Some(file), start.epoch, capacity as usize);
+        // Recovery must find zeros after the last record, also if the end of a frame is skipped.
+        let limit = bound - 2 * FRAGMENT_HEADER_BYTES as u64;
+        let appender = Appender::with_limit(end, limit);
+        let start = WalStart { lsn: end, ..start };
+        let mut wal = Wal::with_ring(disk, directory, options, start, &[], appender, ring)?;
+        wal.is_resumed = true;
+        wal.drained.0.store(Lsn::MAX, Ordering::Relaxed);
+        Ok(Some(wal))
+    }
+
+    /// Makes the records of a resumed WAL durable.
+    pub(in crate::file::wal) fn sync_ring(&self) -> Result<()> {
+        let mut appender = self.appender.lock();
+        let _writer_guard = self.writer.lock();
+        self.check_usable()?;
+        // An append that has failed may have left bytes unwritten.
+        self.write_unmapped(&mut appender)?;
+        let file = self.ring.mirror().expect("a resumed WAL has a ring buffer file");
+        file.sync_data().map_err(|error| self.poison_sync(file.path(), error))?;
+        self.durable.store(self.appended_lsn(), Ordering::Release);
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl FragmentReader {
+    /// Durably removes the segment files that hold nothing of `start..end`, and the bytes after
+    /// `end` from the others.
+    fn truncate_segments(&self, disk: &dyn Disk, start: Lsn, end: Lsn) -> Result<()> {
+        for path in self.slots.iter().map(|slot| name::wal(&self.directory, *slot)) {
+            let segment = self.segments.iter().find(|segment| segment.file.path() == path);
+            match segment {
+                Some(segment) if segment.header.base < end && start < segment.end() => {
+                    let file = disk.open(&path, WRITE).context("open", &path)?;
+                    let size = WAL_HEADER_BYTES as u64 + (end - segment.header.base);
+                    if file.size().context("read", &path)? > size {
+                        file.set_size(size).context("truncate", &path)?;
+                        file.sync_data().context("sync", &path)?;
+                    }
+                }
+                _ => disk.remove(&path).context("remove", &path)?,
+            }
+        }
+        disk.sync_directory(&self.directory).context("sync", &self.directory)
+    }
+}

@@ -1,0 +1,140 @@
+//! Another program takes every byte that becomes free, also across a restart. The database must
+//! still be able to delete, and to free its own space.
+
+use super::full_disk::assert_accepts_writes;
+use crate::fixture::{Fixture, key, options, value};
+use std::path::Path;
+use treering_lsm::io::Disk;
+use treering_lsm::io::sim::{LossModel, SimDisk};
+use treering_lsm::{Db, Error, Keyspace, Options, ReadOptions, WriteOptions};
+
+const FLUSHED_COUNT: u64 = 8000;
+const VALUE_BYTES: usize = 500;
+
+fn data(db: &Db) -> Keyspace {
+    db.keyspace("data").unwrap()
+}
+
+/// Returns the disk of a database that was killed after the neighbour had taken its ballast, and
+/// writers had filled its WAL ring buffer.
+fn exhausted_disk(options: &Options) -> SimDisk {
+    let fixture = Fixture::new(options);
+    fixture.disk.set_block_bytes(4096);
+    let keyspace = fixture.db.create_keyspace("data", options.default_keyspace.clone()).unwrap();
+    let put = |number| keyspace.put(&key(number), &value(number, VALUE_BYTES));
+    (0..FLUSHED_COUNT).for_each(|number| put(number).unwrap());
+    fixture.db.flush().unwrap();
+    fixture.run_jobs();
+    put(FLUSHED_COUNT).unwrap();
+    fixture.disk.remove(Path::new("/db/BALLAST")).unwrap();
+    let error = (FLUSHED_COUNT..).find_map(|number| {
+        fixture.disk.set_free_bytes(Some(0));
+        put(number).err()
+    });
+    assert!(matches!(error, Some(Error::NoSpace { .. })), "{error:?}");
+    let disk = fixture.disk.after_kill();
+    disk.set_free_bytes(Some(0));
+    disk
+}
+
+fn has_key(db: &Db, number: u64) -> bool {
+    db.keyspace("data").is_ok_and(|keyspace| keyspace.get(&key(number)).unwrap().is_some())
+}
+
+#[test]
+fn a_range_delete_or_a_drop_frees_space_after_a_restart() {
+    let remedies: [fn(&Db); 2] =
+        [|db| data(db).delete_range(..).unwrap(), |db| db.drop_keyspace("data").unwrap()];
+    for (remedy, change_log_bytes) in remedies.into_iter().flat_map(|it| [(it, 0), (it, 1 << 16)]) {
+        let mut options = options();
+        options.change_log_bytes = change_log_bytes;
+        let fixture = Fixture::open(exhausted_disk(&options), "/db", &options);
+        fixture.disk.set_free_bytes(Some(0));
+        assert!(matches!(fixture.db.put(b"new", b""), Err(Error::NoSpace { .. })));
+        remedy(&fixture.db);
+        assert!(
+            fixture.db.put(b"new", b"").is_ok(),
+            "{:?}\n{}",
+            fixture.paths(""),
+            fixture.db.stats()
+        );
+        assert_accepts_writes(&fixture);
+        assert!(fixture.data_bytes() < 100_000, "{}", fixture.db.stats());
+        assert!(!has_key(&fixture.reopen(&options).db, 1));
+    }
+}
+
+#[test]
+fn deletes_survive_restarts_and_power_cuts_while_the_disk_stays_full() {
+    let mut disk = exhausted_disk(&options());
+    for (round, model) in (0..).zip(LossModel::ALL) {
+        disk.set_free_bytes(Some(0));
+        let fixture = Fixture::open(disk, "/db", &options());
+        fixture.disk.set_free_bytes(Some(0));
+        assert!((0..round).all(|number| !has_key(&fixture.db, number)));
+        assert!(has_key(&fixture.db, round) && has_key(&fixture.db, FLUSHED_COUNT));
+        let keyspace = data(&fixture.db);
+        keyspace.delete_with(&key(round), &WriteOptions::sync()).unwrap();
+        // These leave a torn tail.
+        (0..100).for_each(|number| keyspace.delete(&[number; 60]).unwrap());
+        assert!(!fixture.db.health().accepts_writes());
+        disk = fixture.disk.after_power_cut(round, model);
+    }
+    disk.set_free_bytes(None);
+    let fixture = Fixture::open(disk, "/db", &options());
+    assert!((0..LossModel::ALL.len() as u64).all(|number| !has_key(&fixture.db, number)));
+    assert!(has_key(&fixture.db, 100) && has_key(&fixture.db, FLUSHED_COUNT));
+}
+
+#[test]
+fn a_snapshot_keeps_what_is_deleted_before_the_recovery() {
+    let fixture = Fixture::open(exhausted_disk(&options()), "/db", &options());
+    fixture.disk.set_free_bytes(Some(0));
+    let at_snapshot =
+        ReadOptions { snapshot: Some(fixture.db.snapshot()), ..ReadOptions::default() };
+    let keyspace = data(&fixture.db);
+    keyspace.delete(&key(FLUSHED_COUNT)).unwrap();
+    keyspace.delete_range(..).unwrap();
+    for free_bytes in [Some(0), None] {
+        fixture.disk.set_free_bytes(free_bytes);
+        fixture.run_jobs();
+        assert_eq!(fixture.db.health().accepts_writes(), free_bytes.is_none());
+        for number in [1, FLUSHED_COUNT] {
+            assert!(keyspace.get_with(&key(number), &at_snapshot).unwrap().is_some());
+            assert!(!has_key(&fixture.db, number));
+        }
+    }
+}
+
+#[test]
+fn deletes_fail_cleanly_once_the_ring_buffer_is_full() {
+    let fixture = Fixture::open(exhausted_disk(&options()), "/db", &options());
+    fixture.disk.set_free_bytes(Some(0));
+    let keyspace = data(&fixture.db);
+    let delete = |number: u64| keyspace.delete(&key(number + 1_000_000)).err();
+    let (count, error) = (0..).find_map(|number| Some((number, delete(number)?))).unwrap();
+    assert!(count > 1000 && matches!(error, Error::NoSpace { .. }), "{count}: {error}");
+    let fixture = fixture.reopen(&options());
+    assert!(has_key(&fixture.db, 1) && has_key(&fixture.db, FLUSHED_COUNT));
+    fixture.db.drop_keyspace("data").unwrap();
+    assert_accepts_writes(&fixture);
+}
+
+#[test]
+fn a_range_delete_frees_space_if_the_neighbour_follows_a_complete_recovery() {
+    let disk = exhausted_disk(&options());
+    disk.set_free_bytes(None);
+    let fixture = Fixture::open(disk, "/db", &options());
+    fixture.run_jobs();
+    fixture.disk.remove(Path::new("/db/BALLAST")).unwrap();
+    for _ in 0..3 {
+        fixture.disk.set_free_bytes(Some(0));
+        fixture.idle();
+    }
+    fixture.disk.set_free_bytes(Some(0));
+    let keyspace = data(&fixture.db);
+    keyspace.delete(&key(0)).unwrap();
+    keyspace.delete_range(..).unwrap();
+    fixture.idle();
+    assert_accepts_writes(&fixture);
+}
