@@ -94,8 +94,8 @@ def check_rollback(root: Path, old: Application, new: Application, tool: Path | 
 
     interrupted = copy_database(root, "interrupted")
     new.run("raise", root, 4, root / "db")
-    # A raise that crashes before it replaces CURRENT leaves its manifest behind.
-    for manifest in (root / "db").glob("MANIFEST-*"):
+    # A raise that crashes before it replaces CURRENT leaves its manifest and mirror behind.
+    for manifest in [*(root / "db").glob("MANIFEST-*"), *(root / "db").glob("MIRROR-*")]:
         shutil.copy(manifest, interrupted)
     old.run("check", root, 4, interrupted)
 

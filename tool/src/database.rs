@@ -147,6 +147,21 @@ impl Database {
         salvage(&self.disk, &path, info, &blocks, &mut visit)
     }
 
+    /// Like [`Database::salvage_table`], but fails unless the table has `entry_count` readable
+    /// entries, as an earlier read has found.
+    pub(crate) fn reread_table(
+        &self,
+        info: &TableInfo,
+        entry_count: u64,
+        visit: impl FnMut(&[u8], Tag, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        if self.salvage_table(info, visit)?.entry_count == entry_count {
+            return Ok(());
+        }
+        let detail = "the file has changed between two reads; check the disk, and repair a copy";
+        Err(Error::corruption(&name::table(&self.path, FileNumber(info.table_id)), 0, detail))
+    }
+
     /// Opens a table and checks that its metadata matches `info`, its manifest entry.
     pub(crate) fn open_table_with_info(&self, info: &TableInfo) -> Result<Arc<TableReader>> {
         let path = name::table(&self.path, FileNumber(info.table_id));

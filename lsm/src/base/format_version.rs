@@ -22,7 +22,8 @@ pub enum FormatVersion {
     /// The format of release 0.3.0. Adds compression dictionaries in blob files, key samples, and
     /// time marks in the WAL.
     V3 = 3,
-    /// Adds a second copy of the manifest, and parity for the dictionaries of blob files. Releases up to 0.3.0 cannot open the database.
+    /// Adds a second copy of the manifest, and parity for the dictionaries of blob files.
+    /// Releases up to 0.3.0 cannot open the database.
     V4 = 4,
 }
 

@@ -19,7 +19,7 @@ use crate::io::{Disk, File, OpenMode};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The size of the first read in the search for the end of a block. Each further one doubles it.
+/// The size of each read in the search for the end of a block.
 const SEARCH_BYTES: u64 = 16 << 10;
 
 /// A range of keys in which a table has lost entries. A bound is `None` at an end of the table.
@@ -100,29 +100,26 @@ pub fn salvage(
 
 /// Returns the frame that starts at `start`, and ends with a matching checksum by `end`.
 fn find_frame(file: &dyn File, info: &TableInfo, start: u64, end: u64) -> Option<Vec<u8>> {
-    let (mut crc, mut summed_bytes) = (context_seed(info.checksum_context(), start), 0);
-    let (mut bytes, mut searched_bytes) = (Vec::new(), 0);
-    loop {
-        let offset = start + bytes.len() as u64;
-        if offset == end || bytes.len() > BLOCK_BYTES_MAX {
-            return None;
-        }
-        let length = SEARCH_BYTES.max(bytes.len() as u64);
-        bytes.extend(read_sectors(file, offset..end.min(offset + length)));
-        while let Some(trailer) = bytes[searched_bytes..].first_chunk::<TRAILER_BYTES>() {
+    let (mut crc, mut offset) = (context_seed(info.checksum_context(), start), start);
+    while offset + TRAILER_BYTES as u64 <= end.min(start + BLOCK_BYTES_MAX as u64) {
+        let bytes = read_sectors(file, offset..end.min(offset + SEARCH_BYTES));
+        let mut summed_bytes = 0;
+        for (index, trailer) in bytes.windows(TRAILER_BYTES).enumerate() {
             if let [kind, 0, 0, 0, a, b, c, d] = *trailer
                 && compression::from_u8(kind).is_some()
             {
-                crc = extend(crc, &bytes[summed_bytes..searched_bytes + 4]);
-                summed_bytes = searched_bytes + 4;
-                if crc == u32::from_le_bytes([a, b, c, d]) {
-                    bytes.truncate(searched_bytes + TRAILER_BYTES);
-                    return Some(bytes);
+                crc = extend(crc, &bytes[std::mem::replace(&mut summed_bytes, index)..index]);
+                if extend(crc, &trailer[..4]) == u32::from_le_bytes([a, b, c, d]) {
+                    return Some(read_sectors(file, start..offset + (index + TRAILER_BYTES) as u64));
                 }
             }
-            searched_bytes += 1;
         }
+        // The next read repeats the bytes at which no whole trailer has fit.
+        let searched_bytes = bytes.len() + 1 - TRAILER_BYTES;
+        crc = extend(crc, &bytes[summed_bytes..searched_bytes]);
+        offset += searched_bytes as u64;
     }
+    None
 }
 
 fn decode(info: &TableInfo, offset: u64, stored: &[u8]) -> Option<Block> {

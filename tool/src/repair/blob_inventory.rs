@@ -64,16 +64,16 @@ pub(super) struct BlobInventory {
 
 impl BlobInventory {
     /// Verifies the blob files `numbers`, and reads every value that `tables` point to. Each table
-    /// comes with its keyspace.
+    /// comes with its keyspace and the number of its readable entries.
     pub(super) fn collect(
         database: &Database,
         numbers: &[u64],
-        tables: &[(u32, &TableInfo)],
+        tables: &[(u32, &TableInfo, u64)],
     ) -> Result<BlobInventory> {
         let mut inventory = BlobInventory::default();
-        let sizes = referenced_files(tables.iter().map(|(_, info)| *info));
+        let sizes = referenced_files(tables.iter().map(|(_, info, _)| *info));
         let file_bytes: u64 = sizes.values().map(|sizes| sizes[0]).sum();
-        let value_bytes: u64 = tables.iter().map(|(_, info)| info.blob_bytes).sum();
+        let value_bytes: u64 = tables.iter().map(|(_, info, _)| info.blob_bytes).sum();
         let progress = Progress::new("reading", file_bytes + value_bytes);
         for &number in numbers {
             progress.set_file(&blob_name(number));
@@ -90,9 +90,9 @@ impl BlobInventory {
             progress.add(sizes.first().copied().unwrap_or(0));
         }
         let mut values = ValueReader::new(database);
-        for &(keyspace, info) in tables.iter().filter(|(_, info)| info.blob_count > 0) {
+        for table @ (_, info, _) in tables.iter().filter(|(_, info, _)| info.blob_count > 0) {
             progress.set_file(&format!("{:06}.sst", info.table_id));
-            inventory.read_values(database, &mut values, keyspace, info)?;
+            inventory.read_values(database, &mut values, *table)?;
             progress.add(info.blob_bytes);
         }
         Ok(inventory)
@@ -102,12 +102,11 @@ impl BlobInventory {
         &mut self,
         database: &Database,
         values: &mut ValueReader<'_>,
-        keyspace: u32,
-        info: &TableInfo,
+        (keyspace, info, entry_count): (u32, &TableInfo, u64),
     ) -> Result<()> {
         let mut is_affected = false;
         let files = self.files_by_table.entry(info.table_id).or_default();
-        database.salvage_table(info, |key, tag, encoded| {
+        database.reread_table(info, entry_count, |key, tag, encoded| {
             if !tag.is_blob_pointer() {
                 return Ok(());
             }

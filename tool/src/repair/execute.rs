@@ -180,8 +180,9 @@ fn write_tables(database: &Database, plan: &mut Plan, lost_directory: &Path) -> 
     let VersionEdit { keyspaces, added_tables, .. } = &mut plan.edit;
     let options: std::collections::BTreeMap<_, _> =
         keyspaces.iter().map(|record| (record.id, &record.options)).collect();
-    for table @ (keyspace, level, _) in &plan.placement.rewrites {
-        let info = rewriter.rewrite(table, options[keyspace])?;
+    for table @ (keyspace, level, info) in &plan.placement.rewrites {
+        let entry_count = plan.salvaged_counts.get(&info.table_id).unwrap_or(&info.entry_count);
+        let info = rewriter.rewrite(table, *entry_count, options[keyspace])?;
         added_tables.push((*keyspace, *level, info));
     }
     for merge in &plan.placement.merges {

@@ -40,7 +40,7 @@ use inventory::{Inventory, SalvagedTable};
 use placement::{Placement, place_tables};
 use rewrite::LOST_VALUES_FILE;
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use treering_lsm::FormatVersion;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
@@ -60,6 +60,8 @@ struct Plan {
     manifest_number: FileNumber,
     placement: Placement,
     blobs: BlobInventory,
+    /// The number of readable entries in each corrupt table, by its number.
+    salvaged_counts: BTreeMap<u64, u64>,
     /// The tables to copy to `lost-<n>` together with their values.
     copied_tables: Vec<TableInfo>,
     wal: WalPlan,
@@ -191,7 +193,9 @@ fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan
     let manifest_number = FileNumber(inventory.next_file());
     let lost_files = inventory.lost_files(&placement);
     let copied_tables = inventory.unlisted_tables.clone();
-    Ok(Plan { edit, manifest_number, placement, blobs, copied_tables, wal, lost_files, notes })
+    let salvaged = inventory.salvaged_tables.iter();
+    let salvaged_counts = salvaged.map(|(id, it)| (*id, it.contents.entry_count)).collect();
+    Ok(Plan { salvaged_counts, edit, manifest_number, placement, blobs, copied_tables, wal, lost_files, notes })
 }
 
 /// Returns a note on the entries that a corrupt table has lost.

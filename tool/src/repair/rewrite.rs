@@ -98,16 +98,17 @@ impl<'a> Rewriter<'a> {
         }
     }
 
-    /// Rewrites a table for the same level, with all of its readable entries.
+    /// Rewrites a table for the same level, with all of its `entry_count` readable entries.
     pub(super) fn rewrite(
         &mut self,
         (keyspace, level, info): &(KeyspaceId, u8, TableInfo),
+        entry_count: u64,
         options: &KeyspaceOptions,
     ) -> Result<TableInfo> {
         let mut output = self.create_table(*keyspace, *level, info.applied, options)?;
         output.table.set_snapshot_bytes(info.snapshot_bytes);
         let database = self.database;
-        database.salvage_table(info, |key, tag, value| self.add(&mut output, key, tag, value))?;
+        database.reread_table(info, entry_count, |key, tag, value| self.add(&mut output, key, tag, value))?;
         output.finish()
     }
 

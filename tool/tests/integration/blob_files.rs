@@ -1,6 +1,6 @@
 //! Tests of the commands on databases with blob files, intact and corrupt.
 
-use crate::common::{self, Fixture, files, flip_bit, options, run};
+use crate::common::{is_manifest, self, Fixture, files, flip_bit, options, run};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
@@ -88,7 +88,7 @@ fn corrupt_value(file: &Path, index: u64) {
 }
 
 fn remove_manifest(fixture: &Fixture) {
-    for path in fixture.files(|name| name == "CURRENT" || name.starts_with("MANIFEST-")) {
+    for path in fixture.files(|name| name == "CURRENT" || is_manifest(name)) {
         fs::remove_file(path).unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the `repair` command. They delete or corrupt `CURRENT`, the manifest, tables or the
 //! WAL, repair the database, and compare its contents with a model.
 
-use crate::common::{self, Fixture, Model, files, flip_bit, options, run, run_failing};
+use crate::common::{is_manifest, self, Fixture, Model, files, flip_bit, options, run, run_failing};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -46,6 +46,13 @@ fn repair(fixture: &Fixture) -> String {
     stdout
 }
 
+/// Removes the mirror, and returns the path of the manifest.
+fn manifest_without_mirror(fixture: &Fixture) -> std::path::PathBuf {
+    let mirrors = fixture.files(|name| name.starts_with("MIRROR"));
+    mirrors.iter().for_each(|path| fs::remove_file(path).unwrap());
+    fixture.files(is_manifest).pop().unwrap()
+}
+
 #[test]
 fn repair_keeps_the_format_version_of_any_intact_manifest_header() {
     for version in [FormatVersion::V3, FormatVersion::V4] {
@@ -56,7 +63,7 @@ fn repair_keeps_the_format_version_of_any_intact_manifest_header() {
             options.format_version = Some(version);
             Db::open(fixture.path(), options).unwrap().put(b"oak", b"600 years").unwrap();
             fs::remove_file(fixture.path().join("CURRENT")).unwrap();
-            let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
+            let manifest = manifest_without_mirror(&fixture);
             let mut bytes = fs::read(&manifest).unwrap();
             bytes.truncate(kept_bytes);
             fs::write(manifest, bytes).unwrap();
@@ -85,7 +92,7 @@ fn data_survives_loss_of_current_and_manifest() {
             }
             if lose_manifest {
                 fixture
-                    .files(|name| name.starts_with("MANIFEST"))
+                    .files(is_manifest)
                     .iter()
                     .for_each(|path| fs::remove_file(path).unwrap());
             }
@@ -135,7 +142,7 @@ fn range_tombstones_and_merge_operands_survive_loss_of_current() {
     assert!(!stdout.contains("range deletes"), "{stdout}");
     assert!(fixture.contents() == fixture.model);
     fixture
-        .files(|name| name.starts_with("MANIFEST"))
+        .files(is_manifest)
         .iter()
         .for_each(|manifest| fs::remove_file(manifest).unwrap());
     assert!(repair(&fixture).contains("range deletes"));
@@ -172,7 +179,7 @@ fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
     assert!(fixture.contents() == fixture.model);
 
     fixture
-        .files(|name| name.starts_with("MANIFEST"))
+        .files(is_manifest)
         .iter()
         .for_each(|manifest| fs::remove_file(manifest).unwrap());
     let stdout = repair(&fixture);
@@ -210,7 +217,7 @@ fn large_batch_table_is_set_aside_without_a_manifest() {
     db.write(&batch, &WriteOptions::default()).unwrap();
     db.close().unwrap();
     fixture
-        .files(|name| name == "CURRENT" || name.starts_with("MANIFEST"))
+        .files(|name| name == "CURRENT" || is_manifest(name))
         .iter()
         .for_each(|path| fs::remove_file(path).unwrap());
     let stdout = repair(&fixture);
@@ -226,7 +233,7 @@ fn large_batch_table_is_set_aside_without_a_manifest() {
 /// Copies an open database without its manifest, as after a kill, and opens the repaired copy.
 fn repaired_without_manifest(fixture: &Fixture, live_path: &Path) -> Db {
     fs::create_dir(fixture.path()).unwrap();
-    for path in files(live_path, |name| name != "LOCK" && !name.starts_with("MANIFEST")) {
+    for path in files(live_path, |name| name != "LOCK" && !is_manifest(name)) {
         fs::copy(&path, fixture.path().join(path.file_name().unwrap())).unwrap();
     }
     repair(fixture);
@@ -327,7 +334,7 @@ fn wal_records_older_than_an_ingest_are_replayed() {
         fs::copy(&path, fixture.path().join(path.file_name().unwrap())).unwrap();
     }
     drop(db);
-    let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
+    let manifest = manifest_without_mirror(&fixture);
     let bytes = fs::read(&manifest).unwrap();
     let offset = bytes.windows(7).position(|window| window == b"damaged").unwrap();
     flip_bit(&manifest, offset as u64);
@@ -350,7 +357,7 @@ fn filter_prefix_option_is_inferred_from_tables() {
     db.flush().unwrap();
     db.close().unwrap();
     fixture
-        .files(|name| name == "CURRENT" || name.starts_with("MANIFEST"))
+        .files(|name| name == "CURRENT" || is_manifest(name))
         .iter()
         .for_each(|path| fs::remove_file(path).unwrap());
     repair(&fixture);
@@ -367,7 +374,7 @@ fn filter_prefix_option_is_inferred_from_tables() {
 fn data_survives_a_truncated_manifest() {
     for (seed, keep_current) in [(4, true), (5, false), (6, true)] {
         let fixture = Fixture::with_data(seed);
-        let manifest = fixture.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
+        let manifest = manifest_without_mirror(&fixture);
         let bytes = fs::read(&manifest).unwrap();
         fs::write(&manifest, &bytes[..bytes.len() / 2]).unwrap();
         if !keep_current {
@@ -391,7 +398,7 @@ fn compaction_outputs_survive_a_manifest_without_tables() {
     fixture.write(&db, 500, 300);
     db.compact().unwrap();
     db.close().unwrap();
-    let manifest = fixture.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
+    let manifest = manifest_without_mirror(&fixture);
     let bytes = fs::read(&manifest).unwrap();
     for path in ["CURRENT", "RING"] {
         fs::remove_file(fixture.path().join(path)).unwrap();
@@ -426,7 +433,7 @@ fn wal_position_is_recovered_from_the_ring_buffer() {
     // Simulate a kill by copying the open database.
     let copy = fixture.directory.path().join("killed");
     fs::create_dir(&copy).unwrap();
-    for path in fixture.files(|name| name != "CURRENT" && !name.starts_with("MANIFEST")) {
+    for path in fixture.files(|name| name != "CURRENT" && !is_manifest(name)) {
         fs::copy(&path, copy.join(path.file_name().unwrap())).unwrap();
     }
     db.close().unwrap();
@@ -457,7 +464,7 @@ fn leftover_compaction_inputs_do_not_change_contents() {
         }
         fs::remove_file(fixture.path().join("CURRENT")).unwrap();
         fixture
-            .files(|name| name.starts_with("MANIFEST"))
+            .files(is_manifest)
             .iter()
             .for_each(|path| fs::remove_file(path).unwrap());
         repair(&fixture);
@@ -687,7 +694,7 @@ fn change_feed_reports_a_gap_after_manifest_truncation() {
     db.put(b"a", &[7; 100]).unwrap();
     db.flush().unwrap();
     let flushed_sequence = db.snapshot().sequence();
-    let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
+    let manifest = manifest_without_mirror(&fixture);
     let size = manifest.metadata().unwrap().len();
     for _ in 0..8 {
         db.put(b"b", &[7; 100]).unwrap();
@@ -737,4 +744,31 @@ fn write_table_in(
         writer.add(key, Tag::new(*sequence, kind), value.as_bytes()).unwrap();
     }
     writer.finish().unwrap();
+}
+
+#[test]
+fn the_mirror_replaces_a_corrupt_or_missing_manifest() {
+    for is_missing in [false, true] {
+        let fixture = Fixture::with_data(7);
+        let names = fixture.open().keyspace_names();
+        let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
+        match is_missing {
+            true => fs::remove_file(manifest).unwrap(),
+            false => flip_bit(&manifest, 60),
+        }
+        let stdout = repair(&fixture);
+        assert!(!stdout.contains("range deletes"), "{stdout}");
+        assert!(fixture.contents() == fixture.model);
+        assert_eq!(fixture.open().keyspace_names(), names);
+    }
+}
+
+#[test]
+fn a_table_with_a_corrupt_footer_loses_no_entry() {
+    let fixture = Fixture::with_data(8);
+    let table = fixture.files(|name| name.ends_with(".sst")).remove(0);
+    flip_bit(&table, table.metadata().unwrap().len() - 1);
+    let stdout = repair(&fixture);
+    assert!(stdout.contains("is corrupt, and loses 0 of"), "{stdout}");
+    assert!(fixture.contents() == fixture.model);
 }

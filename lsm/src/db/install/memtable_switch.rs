@@ -24,6 +24,8 @@ impl DbInner {
         let old_generation = std::mem::replace(&mut commit.active, Arc::clone(&next_generation));
         let (base_sequence, sequence) = (commit.active_base_sequence, commit.last_sequence);
         commit.active_base_sequence = sequence;
+        // The credit assumed that most writes go to tables that the next flush writes anyway.
+        commit.space_credit_bytes = 0;
         self.current.update(|read_state| {
             let mut frozen = read_state.frozen.clone();
             frozen.insert(0, Arc::clone(&old_generation));

@@ -33,7 +33,7 @@ use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCoun
 use crate::db::open::close::DbHandle;
 use crate::db::open::directory::{AccessMode, database_exists, lock, lock_shared};
 use crate::db::recovery::{
-    RecoveredState, Secondary, check_tables, deferred, highest_file_number, intact_change_files,
+    DeferredState, RecoveredState, Secondary, check_tables, deferred, highest_file_number, intact_change_files,
     recover, replay_into_memory,
 };
 use crate::db::snapshot::Snapshots;
@@ -195,7 +195,7 @@ fn start(
             (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?.0, Health::read_only())
         }
         (AccessMode::ReadWrite, None) => {
-            match recover(&jobs, &arenas, &options, &mut versions, is_new, &[], clock) {
+            match recover(&jobs, &arenas, &options, &mut versions, is_new, &DeferredState::default(), clock) {
                 // Defer only if no new manifest is open for writing. Once one is, the old WAL is
                 // invalid.
                 Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
@@ -264,6 +264,7 @@ fn start(
             space_credit_bytes: 0,
             target_waiter_count: 0,
             target_passed_at: Duration::ZERO,
+            failed_attempts: Default::default(),
         }),
         current: if is_secondary { current.into_secondary() } else { current },
         versions: Mutex::new(versions),

@@ -14,13 +14,14 @@ use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::options::Options;
 use crate::base::range_tombstones::RangeTombstones;
-use crate::base::sync::atomic::Ordering;
+use crate::db::recovery::replay::DeferredState;
+use crate::version::keyspace::KeyspaceState;
 use crate::db::observability::TimedOperation;
 use crate::db::recovery::orphaned_files::remove_orphaned_files;
 use crate::db::recovery::recover::{
     RecoveredState, intact_change_files, recover, replay_into_memory, sequence_skip,
 };
-use crate::db::state::{Ballast, CommitState, DbInner, Health};
+use crate::db::state::{Ballast, CommitState, Conditions, DbInner, Health};
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{Wal, WalOptions};
 use crate::format::edit::VersionEdit;
@@ -96,50 +97,75 @@ fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<bool> {
 }
 
 impl DbInner {
-    /// Returns the free space, in bytes, that is required before a deferred recovery is attempted.
+    /// Returns the free space, in bytes, with which a deferred recovery is likely to succeed.
     fn deferred_recovery_bytes(&self) -> u64 {
-        let replayed_bytes: u64 =
-            self.current.state().generations().map(|generation| generation.data_bytes()).sum();
-        let copy_count = if self.change_log.is_some() { 2 } else { 1 };
+        let read_state = self.current.state_full();
+        let memtables = read_state.generations().flat_map(|generation| generation.memtables());
+        let live = memtables.filter(|(id, _)| read_state.active.memtable(*id).is_some());
+        let replayed_bytes: u64 = live.map(|(_, memtable)| memtable.data_bytes()).sum();
+        let change_bytes = replayed_bytes.min(2 * self.options.change_log_bytes);
         let memtable_bytes = self.options.write_buffer_bytes().min(self.assess_space().step_bytes);
-        replayed_bytes * copy_count + memtable_bytes.min(1 << 20)
+        replayed_bytes + change_bytes + memtable_bytes.min(1 << 20)
     }
 
-    /// Drops the tables that the range deletes in the memtables cover, and that no snapshot needs.
+    fn conditions(&self) -> Conditions {
+        let read_state = self.current.state_full();
+        Conditions {
+            range_tombstone_bytes: read_state.generations().map(|it| it.range_tombstone_bytes()).sum(),
+            keyspace_count: read_state.active.memtables().count(),
+            free_bytes: self.environment.disk.free_bytes(&self.directory).ok(),
+        }
+    }
+
+    /// Returns the snapshots, and all range tombstones of the keyspaces that have unflushed ones.
+    fn deferred_state(&self, versions: &VersionSet) -> DeferredState {
+        let (snapshots, read_state) = (self.snapshots.list(), self.current.state_full());
+        let tombstones_of = |keyspace: &KeyspaceState| {
+            let oldest_first = read_state.frozen.iter().rev().chain([&read_state.active]);
+            let memtables = oldest_first.filter_map(|it| it.memtable(keyspace.record.id));
+            let mut tombstones = RangeTombstones::clone(keyspace.version.range_tombstones());
+            for unflushed in memtables.map(|it| it.range_tombstones(&snapshots)) {
+                unflushed.iter_tombstones().for_each(|it| tombstones.add(&it.start, &it.end, it.sequence));
+            }
+            (!tombstones.is_empty()).then_some((keyspace.record.id, tombstones))
+        };
+        let range_tombstones = versions.keyspaces().iter().filter_map(tombstones_of).collect();
+        DeferredState { snapshots, range_tombstones }
+    }
+
+    /// Drops the tables that range deletes cover, and that no snapshot needs.
     fn drop_deleted_tables(
         &self,
         versions: &mut VersionSet,
+        state: &DeferredState,
         last_sequence: SequenceNumber,
     ) -> Result<()> {
-        let (snapshots, oldest_reader) = (self.snapshots.list(), self.snapshots.oldest());
-        let (read_state, mut removed_tables) = (self.current.state_full(), Vec::new());
-        for keyspace in versions.keyspaces().iter() {
-            let (id, mut tombstones) = (keyspace.record.id, RangeTombstones::default());
-            let oldest_first = read_state.frozen.iter().rev().chain([&read_state.active]);
-            let memtables = oldest_first.filter_map(|generation| generation.memtable(id));
-            let unflushed: Vec<_> = memtables.map(|it| it.range_tombstones(&snapshots)).collect();
-            for all in [&**keyspace.version.range_tombstones()].into_iter().chain(&unflushed) {
-                all.iter_tombstones()
-                    .for_each(|it| tombstones.add(&it.start, &it.end, it.sequence));
-            }
-            let deleted = keyspace.version.tables().filter(|(_, table)| {
-                table.covered_since(&tombstones).is_some_and(|since| since <= oldest_reader)
+        let (oldest_reader, mut removed_tables) = (self.snapshots.oldest(), Vec::new());
+        for (id, tombstones) in &state.range_tombstones {
+            let tables = versions.keyspaces().get(*id).into_iter().flat_map(|it| it.version.tables());
+            let deleted = tables.filter(|(_, table)| {
+                table.covered_since(tombstones).is_some_and(|since| since <= oldest_reader)
             });
-            removed_tables.extend(deleted.map(|(level, table)| (id, level as u8, table.number())));
+            removed_tables.extend(deleted.map(|(level, table)| (*id, level as u8, table.number())));
         }
-        drop(read_state);
         for tables in removed_tables.chunks(DROPS_PER_EDIT) {
-            // The sequence number tells a secondary which commits precede the drop.
-            let (removed_tables, last_sequence) = (tables.to_vec(), Some(last_sequence));
-            let edit = VersionEdit { removed_tables, last_sequence, ..VersionEdit::default() };
+            let edit = VersionEdit {
+                removed_tables: tables.to_vec(),
+                // A secondary must know which commits precede the drop, and the next open must
+                // notice if they are lost.
+                last_sequence: Some(last_sequence),
+                durable_lsn: self.health.has_resumed_wal.then(|| self.wal.durable_lsn()),
+                ..VersionEdit::default()
+            };
             self.install_locked(versions, &edit, ReadState::with_versions)?;
             self.delete_obsolete_tables();
         }
         Ok(())
     }
 
-    /// Frees the space of deleted data, and runs the deferred recovery if it may have room, unless another thread already has. Gets and cursors keep working
-    /// while it runs. Calls that list keyspaces or report statistics wait for it.
+    /// Frees the space of deleted data, and runs the deferred recovery if it may have room and no
+    /// other thread has run it. Gets and cursors keep working meanwhile. Calls that list keyspaces
+    /// or report statistics wait.
     ///
     /// # Errors
     /// After [`Error::NoSpace`], the recovery can be retried. Any other error poisons the database.
@@ -152,42 +178,41 @@ impl DbInner {
         if !self.health.is_recovery_deferred() {
             return Ok(());
         }
-        // After a delete, the recovery may have much less to write than the WAL holds.
-        let has_new_garbage = self.space.has_new_garbage.load(Ordering::Relaxed);
         // Tables are dropped only for durable deletes. No sync uses the old WAL after this one.
         self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.health.poison(error))?;
-        let result = self.recover_if_possible(&mut commit, has_new_garbage);
-        if result.is_err() {
-            self.space.has_new_garbage.store(false, Ordering::Relaxed);
-        }
-        result
-    }
-
-    fn recover_if_possible(&self, commit: &mut CommitState, is_forced: bool) -> Result<()> {
         let required_bytes = self.deferred_recovery_bytes();
         let mut versions = self.versions.lock();
-        if versions.manifest_number().is_some() {
-            self.drop_deleted_tables(&mut versions, commit.last_sequence)?;
-            self.delete_obsolete_tables();
+        let state = self.deferred_state(&versions);
+        if versions.manifest_number().is_some() && commit.failed_attempts.drop != Some(self.conditions()) {
+            let result = self.drop_deleted_tables(&mut versions, &state, commit.last_sequence);
+            result.inspect_err(|_| commit.failed_attempts.drop = Some(self.conditions()))?;
         }
-        // If the free space is unknown, only an attempt can tell.
-        let free_bytes = self.environment.disk.free_bytes(&self.directory);
-        if !is_forced && free_bytes.is_ok_and(|bytes| bytes < required_bytes) {
+        self.delete_obsolete_tables();
+        // After a range delete, the recovery may have much less to write than the WAL holds.
+        let conditions = self.conditions();
+        let may_fit = conditions.free_bytes.is_none_or(|bytes| bytes >= required_bytes)
+            || conditions.range_tombstone_bytes > 0 && commit.failed_attempts.recovery != Some(conditions);
+        if !may_fit {
             return Err(Error::NoSpace { path: self.directory.clone() });
         }
-        let (clock, snapshots) = (&self.environment.clock, self.snapshots.list());
+        let result = self.run_recovery(&mut commit, &mut versions, &state);
+        result.inspect_err(|_| commit.failed_attempts.recovery = Some(self.conditions()))
+    }
+
+    fn run_recovery(&self, commit: &mut CommitState, versions: &mut VersionSet, deferred: &DeferredState) -> Result<()> {
+        let clock = &self.environment.clock;
         let recovery_result = self.new_generation(commit, 0).and_then(|active| {
             let state = recover(
                 &self.jobs,
                 &self.arenas,
                 &self.options,
-                &mut versions,
+                versions,
                 false,
-                &snapshots,
+                deferred,
                 clock,
             )?;
             if let Some(change_log) = &self.change_log {
-                let files = intact_change_files(&self.jobs.disk, &self.directory, &versions)?;
+                let files = intact_change_files(&self.jobs.disk, &self.directory, versions)?;
                 change_log.reset(files, active.number());
             }
             Ok((state, active))
@@ -206,7 +231,7 @@ impl DbInner {
             .iter()
             .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
-        self.update_data_size(&versions);
+        self.update_data_size(versions);
         let keyspace_versions = versions.versions();
         commit.active = Arc::clone(&active);
         self.current.update(|_| ReadState {
@@ -216,7 +241,7 @@ impl DbInner {
         });
         (commit.last_sequence, commit.active_base_sequence) = (last_sequence, last_sequence);
         self.current.publish(last_sequence);
-        self.update_write_throttle(&versions);
+        self.update_write_throttle(versions);
         self.health.end_deferred_recovery();
         Ok(())
     }

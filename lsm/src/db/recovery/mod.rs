@@ -11,4 +11,5 @@ mod wal_mirror;
 
 pub(crate) use orphaned_files::{check_tables, highest_file_number};
 pub(crate) use recover::{RecoveredState, intact_change_files, recover, replay_into_memory};
+pub(crate) use replay::DeferredState;
 pub(crate) use secondary::Secondary;

@@ -16,7 +16,7 @@ use crate::db::recovery::orphaned_files::{
     list_change_files, remove_change_files_after, remove_matching, remove_orphaned_files,
     remove_unfinished_tables,
 };
-use crate::db::recovery::replay::{Replay, SEQUENCE_SKIP, logged_through};
+use crate::db::recovery::replay::{DeferredState, Replay, SEQUENCE_SKIP, logged_through};
 use crate::db::state::{ChangeBuffer, ChangeFileInfo, scan_change_files};
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{self, Recovered, Wal, WalOptions, WalStart};
@@ -62,14 +62,13 @@ impl RecoveredState {
 }
 
 /// Flushes the contents of the old WAL to tables, switches to a new manifest and creates a new WAL.
-/// `snapshots` are those of a database whose recovery was deferred.
 pub(crate) fn recover(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
     options: &Options,
     versions: &mut VersionSet,
     is_new: bool,
-    snapshots: &[SequenceNumber],
+    deferred: &DeferredState,
     clock: &Arc<dyn Clock>,
 ) -> Result<RecoveredState> {
     let (disk, directory) = (&jobs.disk, &jobs.directory);
@@ -81,7 +80,7 @@ pub(crate) fn recover(
     let live_through = versions.change_log_sequence();
     remove_change_files_after(disk, directory, live_through)?;
     let attempt = |versions: &mut VersionSet| {
-        replay_into_tables(jobs, arenas, options, versions, is_new, snapshots).inspect_err(
+        replay_into_tables(jobs, arenas, options, versions, is_new, deferred).inspect_err(
             |error| {
                 clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
             },
@@ -206,7 +205,7 @@ fn replay_into_tables(
     options: &Options,
     versions: &mut VersionSet,
     is_new: bool,
-    snapshots: &[SequenceNumber],
+    deferred: &DeferredState,
 ) -> Result<ReplayResult> {
     let _span = span!("recovery");
     let (disk, directory) = (&jobs.disk, &jobs.directory);
@@ -215,7 +214,8 @@ fn replay_into_tables(
     if replay.change_buffer.is_some() {
         replay.logged_through = logged_through(disk, directory, versions, is_new)?;
     }
-    replay.snapshots = snapshots.to_vec();
+    replay.continue_from(deferred);
+    replay.change_bytes_max = options.change_log_bytes;
     replay.sequence_skip = sequence_skip(options, versions, is_new);
     let old_start = versions.wal_start();
     let recovered = if is_new {

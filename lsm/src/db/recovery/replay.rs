@@ -26,6 +26,8 @@ use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 use crate::version::keyspace::KeyspaceState;
 use crate::version::set::VersionSet;
+use crate::base::range_tombstones::RangeTombstones;
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -33,6 +35,14 @@ use std::sync::Arc;
 /// exceeds the number of commits that the memtables can hold, which is the most that a crash can
 /// lose. It is small enough to allow more than 100 million opens.
 pub(super) const SEQUENCE_SKIP: u64 = 1 << 28;
+
+/// What a database whose recovery was deferred knows before the replay.
+#[derive(Debug, Default)]
+pub(crate) struct DeferredState {
+    pub(super) snapshots: Vec<SequenceNumber>,
+    /// The range tombstones at the end of the WAL. The entries that they delete need no space.
+    pub(super) range_tombstones: Vec<(KeyspaceId, RangeTombstones)>,
+}
 
 /// The state of one WAL replay.
 pub(super) struct Replay<'a> {
@@ -59,7 +69,10 @@ pub(super) struct Replay<'a> {
     /// The number of sequence numbers to skip after the last replayed commit.
     pub(super) sequence_skip: u64,
     /// The live snapshots, which only a deferred recovery has.
-    pub(super) snapshots: Vec<SequenceNumber>,
+    snapshots: Vec<SequenceNumber>,
+    /// The size limit of the change log, and the files of this replay with their sizes.
+    pub(super) change_bytes_max: u64,
+    change_files: VecDeque<(SequenceNumber, u64)>,
     edit: VersionEdit,
     pub(super) last_sequence: SequenceNumber,
     order: RecordOrder,
@@ -90,10 +103,21 @@ impl<'a> Replay<'a> {
             live_through: versions.change_log_sequence(),
             sequence_skip: 0,
             snapshots: Vec::new(),
+            change_bytes_max: u64::MAX,
+            change_files: VecDeque::new(),
             edit,
             last_sequence: 0,
             order: RecordOrder::default(),
             replayed_records: 0,
+        }
+    }
+
+    pub(super) fn continue_from(&mut self, deferred: &DeferredState) {
+        self.snapshots.clone_from(&deferred.snapshots);
+        for (id, tombstones) in &deferred.range_tombstones {
+            if let Some(keyspace) = self.keyspaces.get_mut(*id) {
+                keyspace.version = Arc::new(keyspace.version.with_range_tombstones(tombstones.clone()));
+            }
         }
     }
 
@@ -217,7 +241,15 @@ impl<'a> Replay<'a> {
             self.change_buffer.as_mut().filter(|change_buffer| !change_buffer.is_empty())
         {
             let change_buffer = std::mem::take(change_buffer);
-            change_buffer.write_file(&self.jobs.disk, &self.jobs.directory)?;
+            let (disk, directory) = (&self.jobs.disk, &self.jobs.directory);
+            let bytes = change_buffer.write_file(disk, directory)?;
+            self.change_files.extend(change_buffer.first_sequence().map(|first| (first, bytes)));
+            // The change log would delete these files, and the replay may need their space.
+            while self.change_files.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.change_bytes_max
+                && let Some((first, _)) = self.change_files.pop_front()
+            {
+                remove_files(&**disk, &[name::changes(directory, first)]);
+            }
             self.edit.valid_changes_sequence =
                 self.edit.valid_changes_sequence.max(change_buffer.last_sequence());
         }

@@ -83,7 +83,7 @@ impl ChangeBuffer {
         self.frames.is_empty()
     }
 
-    fn first_sequence(&self) -> Option<SequenceNumber> {
+    pub(crate) fn first_sequence(&self) -> Option<SequenceNumber> {
         self.frames.first().map(|(header, _)| header.sequence)
     }
 

@@ -8,6 +8,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::Options;
 use crate::base::sync::Mutex;
+use crate::db::state::FailedAttempts;
 use crate::db::async_read::Reactor;
 use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCounters};
 use crate::db::snapshot::Snapshots;
@@ -52,6 +53,7 @@ pub(crate) struct CommitState {
     pub(crate) target_waiter_count: u64,
     /// The time at which a write was last checked against the space target and proceeded.
     pub(crate) target_passed_at: Duration,
+    pub(crate) failed_attempts: FailedAttempts,
 }
 
 /// The shared state of an open database. The other parts of `db` add methods to this type.

@@ -10,6 +10,7 @@ mod change_log;
 mod environment;
 mod expiry_state;
 mod failure;
+mod failed_attempts;
 mod health;
 mod inner;
 mod notify;
@@ -30,6 +31,7 @@ pub(crate) use change_log::{
     ChangeBuffer, ChangeFileInfo, ChangeLog, ChangeLookup, scan_change_files,
 };
 pub(crate) use expiry_state::ExpiryState;
+pub(crate) use failed_attempts::{Conditions, FailedAttempts};
 pub(crate) use health::Health;
 pub(crate) use inner::{CommitState, DbInner};
 pub(crate) use resources::Resources;

@@ -143,8 +143,11 @@ impl DbInner {
     ) -> Result<MutexGuard<'a, CommitState>> {
         let (mut commit, TargetPermit { mut space, allowance_bytes }) =
             self.await_target(commit, bytes, TARGET_COPIES * bytes, class == WriteClass::Ordinary)?;
-        let needed_bytes = COPIES * bytes + self.new_table_bytes(&commit, &space, record, bytes);
-        while space.capacity.is_below(needed_bytes) {
+        loop {
+            let needed_bytes = COPIES * bytes + self.new_table_bytes(&commit, &space, record, bytes);
+            if !space.capacity.is_below(needed_bytes) {
+                break;
+            }
             drop(commit);
             space = self.admit(needed_bytes, class)?;
             if class == WriteClass::Marked {
@@ -162,6 +165,7 @@ impl DbInner {
         if commit.active.used_bytes() as u64 >= flush_bytes {
             let _reservation = self.reserve_while_stalled(bytes);
             commit = self.freeze_when_possible(commit, flush_bytes)?;
+            space = self.assess_space();
         }
         // The credit is shared, so a write that uses the reserve must leave none.
         let credit_bytes = (space.headroom_bytes() / 16)

@@ -32,6 +32,9 @@ use crate::format::batch::{BatchBuilder, BatchReader, BatchSummary, OperationHea
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
+/// The space that point deletes leave to range deletes while a recovery is deferred.
+const RANGE_DELETE_BYTES: usize = 4 << 10;
+
 /// The operations of one commit.
 #[derive(Clone, Copy)]
 pub(super) struct Record<'a> {
@@ -330,8 +333,12 @@ impl DbInner {
     ) -> Result<MutexGuard<'a, CommitState>> {
         if self.health.is_recovery_deferred() {
             // The WAL has the space for the delete, but nothing can be flushed.
+            // Only range deletes free space now, so they keep the end of the WAL and the memtable.
+            let kept_bytes = if class == WriteClass::RangeDelete { 0 } else { RANGE_DELETE_BYTES };
+            let has_room = commit.active.has_room(cost + kept_bytes)
+                && self.wal.room_bytes() >= bytes + kept_bytes as u64;
             let no_space = || Error::NoSpace { path: self.directory.clone() };
-            return commit.active.has_room(cost).then_some(commit).ok_or_else(no_space);
+            return has_room.then_some(commit).ok_or_else(no_space);
         }
         if commit.space_credit_bytes < bytes {
             commit = self.renew_credit(commit, record, bytes)?;

@@ -128,8 +128,8 @@ pub(super) enum Role {
     Alone,
     /// It is part of the sample at this offset, which may become a dictionary.
     Sample(u32),
-    /// It is compressed with a dictionary.
-    Dependent,
+    /// It has shown that the latest sample is worth keeping as a dictionary.
+    Confirming,
 }
 
 impl Encoded<'_> {
@@ -233,6 +233,7 @@ impl Encoder {
                 let new_bytes = dictionaries.try_candidate(&trial.candidate, value);
                 if trial.add(Ratio { stored_bytes, raw_bytes: value.len() }, new_bytes) {
                     dictionaries.accept_attempt();
+                    role = Role::Confirming;
                     alone = None;
                 }
             }
@@ -244,9 +245,9 @@ impl Encoder {
             (None, payload) if payload.len() <= payload_bytes_max(value.len()) => Encoded {
                 frame_type: frame_type_with_dictionary(*kind),
                 payload,
-                role: Role::Dependent,
+                role,
             },
-            (None, _) => Encoded::alone((Compression::None, value)),
+            (None, _) => Encoded { role, ..Encoded::alone((Compression::None, value)) },
         }
     }
 

@@ -15,7 +15,7 @@ const RECORD_BYTES_MAX: u64 = 8 << 20;
 #[derive(Debug, Default)]
 pub(super) struct ParityBuilder {
     parity: Parity,
-    /// The offset and the records of the latest sample, until a value uses it as its dictionary.
+    /// The offset and the records of the latest sample, until it becomes a dictionary.
     sample_offset: u32,
     sample: Vec<u8>,
 }
@@ -29,10 +29,9 @@ impl ParityBuilder {
         parts.iter().for_each(|part| self.sample.extend_from_slice(part));
     }
 
-    /// Notes a `payload` that is compressed with a dictionary.
-    #[inline]
-    pub(super) fn note_use(&mut self, payload: &[u8]) {
-        if !self.sample.is_empty() && payload.starts_with(&self.sample_offset.to_le_bytes()) {
+    /// Adds the latest sample to the parity, unless that has been done.
+    pub(super) fn keep_sample(&mut self) {
+        if !self.sample.is_empty() {
             let (offset, bytes) = (self.sample_offset, self.sample.len() as u32);
             self.parity.add(offset, &self.sample);
             self.parity.runs.push(BlockHandle { offset, bytes });

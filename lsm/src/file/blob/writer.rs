@@ -29,8 +29,8 @@ pub struct BlobWriter {
 }
 
 impl BlobWriter {
-    /// Creates the file, which must not exist, for a database of `version`. Its dictionaries, and the buffer that compresses a
-    /// huge value, are charged to `budget`.
+    /// Creates the file, which must not exist, for a database of `version`. Its dictionaries, and
+    /// the buffer that compresses a huge value, are charged to `budget`.
     ///
     /// # Errors
     /// Like every method, fails with an I/O error or a full disk.
@@ -146,7 +146,7 @@ fn append(
     assert!(offset + u64::from(bytes) < TABLE_BYTES_MAX, "a blob file must be split earlier");
     let trailer = frame::padded_trailer(file, offset, (payload, padding), frame_type);
     match (parity, role) {
-        (Some(parity), Role::Dependent) => parity.note_use(payload),
+        (Some(parity), Role::Confirming) => parity.keep_sample(),
         (Some(parity), Role::Sample(start)) => {
             parity.extend_sample(start, &[&bytes.to_le_bytes(), payload, padding, &trailer]);
         }

@@ -127,6 +127,12 @@ impl Wal {
         Ok(appender.lsn)
     }
 
+    /// Returns the number of bytes that can be appended without a drain.
+    pub(crate) fn room_bytes(&self) -> u64 {
+        let appender = self.appender.lock();
+        appender.limit.saturating_sub(appender.lsn)
+    }
+
     /// Records that the next record is written at `millis`, unless the last time mark covers that
     /// time. The caller must hold the commit lock.
     ///

@@ -6,6 +6,7 @@ use crate::fixture::{Fixture, MIB, key, options, value};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use treering_lsm::format::blob::parity::Parity;
 use treering_lsm::format::blob::dictionary::StoredValue;
 use treering_lsm::format::blob::{HEADER_BYTES, LENGTH_BYTES};
 use treering_lsm::io::read_whole;
@@ -78,7 +79,8 @@ fn dictionary_count(fixture: &Fixture) -> usize {
         while let Some((length, records)) = rest.split_first_chunk::<LENGTH_BYTES>() {
             let offset = (bytes.len() - records.len()) as u64;
             let length = u32::from_le_bytes(*length) as usize;
-            if let StoredValue::WithDictionary { run, .. } =
+            if Parity::decode(number, offset, &records[..length]).is_none()
+                && let StoredValue::WithDictionary { run, .. } =
                 StoredValue::open(number, offset, &records[..length]).unwrap()
             {
                 runs.insert((number, run.offset));

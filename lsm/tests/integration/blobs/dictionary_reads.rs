@@ -70,8 +70,21 @@ fn corrupt_dictionary(fixture: &Fixture) {
 }
 
 #[test]
-fn a_corrupt_dictionary_fails_its_values_and_all_of_them_are_reported() {
+fn a_flipped_bit_in_a_dictionary_costs_one_value() {
     let (options, values) = (one_file_options(), documents(1500, 1000));
+    let fixture = store(&options, &values, usize::MAX).reopen(&options);
+    corrupt_dictionary(&fixture);
+    assert!(matches!(fixture.db.get(&key(0)), Err(Error::Corruption { .. })));
+    for (number, value) in (0..).zip(&values).skip(1) {
+        assert!(fixture.db.get(&key(number)).unwrap().unwrap() == *value);
+    }
+    assert!(matches!(fixture.db.verify(), Err(Error::Corruption { .. })));
+}
+
+#[test]
+fn without_parity_a_corrupt_dictionary_fails_its_values_and_all_of_them_are_reported() {
+    let (mut options, values) = (one_file_options(), documents(1500, 1000));
+    options.format_version = Some(treering_lsm::FormatVersion::V3);
     let fixture = store(&options, &values, usize::MAX).reopen(&options);
     corrupt_dictionary(&fixture);
     let keyspace = fixture.db.default_keyspace();

@@ -116,7 +116,7 @@ fn deletes_fail_cleanly_once_the_ring_buffer_is_full() {
     assert!(count > 1000 && matches!(error, Error::NoSpace { .. }), "{count}: {error}");
     let fixture = fixture.reopen(&options());
     assert!(has_key(&fixture.db, 1) && has_key(&fixture.db, FLUSHED_COUNT));
-    fixture.db.drop_keyspace("data").unwrap();
+    data(&fixture.db).delete_range(..).unwrap();
     assert_accepts_writes(&fixture);
 }
 

@@ -158,3 +158,8 @@ pub(crate) fn run_failing(arguments: &[&str]) -> String {
     assert_eq!(output.status.code(), Some(2), "{arguments:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
+
+/// Returns true for the name of a manifest or of its mirror.
+pub(crate) fn is_manifest(name: &str) -> bool {
+    name.starts_with("MANIFEST-") || name.starts_with("MIRROR-")
+}

@@ -6,16 +6,17 @@
 //! The epoch stays the same, so fragments of a torn tail would still validate, and the new records
 //! could lead up to one. Everything after the recovered end is therefore erased first.
 
-use super::{FragmentReader, Recovered};
+use super::{FRAME, FragmentReader, Recovered};
 use crate::base::clock::Clock;
 use crate::base::error::{IoContext, Result};
 use crate::base::sync::atomic::Ordering;
 use crate::file::name;
 use crate::file::wal::appender::Appender;
 use crate::file::wal::ring::RingBuffer;
-use crate::file::wal::{Wal, WalOptions, WalStart};
-use crate::format::log::{FRAGMENT_HEADER_BYTES, Lsn, WAL_HEADER_BYTES};
-use crate::io::{Disk, OpenMode, write_zeros};
+use crate::file::wal::{RING_BYTES_MAX, RING_BYTES_MIN, Wal, WalOptions, WalStart};
+use crate::format::log::{FRAGMENT_HEADER_BYTES, Lsn, RingHeader, WAL_HEADER_BYTES};
+use crate::io::{Disk, OpenMode, write_full, write_zeros};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,16 +36,22 @@ impl Wal {
         clock: Arc<dyn Clock>,
     ) -> Result<Option<Wal>> {
         let reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ)?;
-        let (capacity, end) = (reader.ring.len() as u64, recovered.chain_end);
+        let (path, end) = (directory.join(name::RING), recovered.chain_end);
+        let file = match disk.open(&path, WRITE) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file.context("open", &path)?,
+        };
+        // After a power loss, the file may still have the header of an earlier epoch.
+        let size = file.size().context("stat", &path)?.saturating_sub(WAL_HEADER_BYTES as u64);
+        let is_stale = reader.ring.is_empty();
+        let capacity = if is_stale { size.min(RING_BYTES_MAX) / FRAME * FRAME } else { reader.ring.len() as u64 };
         // A segment whose header cannot be read now may hold records that recovery has found.
-        if capacity == 0 || reader.unreadable_path.is_some() {
+        if capacity < RING_BYTES_MIN || is_stale && recovered.first_undrained.is_some() || reader.unreadable_path.is_some() {
             return Ok(None);
         }
         reader.truncate_segments(&**disk, start.lsn, end)?;
         drop(reader);
 
-        let path = directory.join(name::RING);
-        let file = disk.open(&path, WRITE).context("open", &path)?;
         let bound = (recovered.first_undrained.unwrap_or(end) + capacity).max(end);
         let (from, to) = (end % capacity, end % capacity + (bound - end));
         for (from, to) in [(from, to.min(capacity)), (0, to.saturating_sub(capacity))] {
@@ -54,6 +61,10 @@ impl Wal {
             write_zeros(from, to, write).context("write", &path)?;
         }
         file.sync_data().context("sync", &path)?;
+        if is_stale {
+            let header = RingHeader { epoch: start.epoch, capacity }.encode();
+            write_full(&*file, 0, &header, true).context("write", &path)?;
+        }
 
         let options = WalOptions { ring_bytes: capacity, ..WalOptions::for_write_buffer(0, clock) };
         let ring = || RingBuffer::with_mirror(Some(file), start.epoch, capacity as usize);
