@@ -108,8 +108,15 @@ fn seeds_for(compression: Compression, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new(1)), Path::new(PATH));
     let budget = MemoryBudget::new(MEMORY_LIMIT);
-    let mut writer =
-        BlobWriter::create(&disk, path, NUMBER, (FormatVersion::NEWEST, compression), false, &budget).expect(NO_FAULTS);
+    let mut writer = BlobWriter::create(
+        &disk,
+        path,
+        NUMBER,
+        (FormatVersion::NEWEST, compression),
+        false,
+        &budget,
+    )
+    .expect(NO_FAULTS);
     let pointers: Vec<_> = values.iter().map(|value| writer.add(value).expect(NO_FAULTS)).collect();
     writer.finish().expect(NO_FAULTS);
     let file = read_whole(&*disk, path, u64::MAX).expect(NO_FAULTS);

@@ -110,7 +110,10 @@ fn find_frame(file: &dyn File, info: &TableInfo, start: u64, end: u64) -> Option
             {
                 crc = extend(crc, &bytes[std::mem::replace(&mut summed_bytes, index)..index]);
                 if extend(crc, &trailer[..4]) == u32::from_le_bytes([a, b, c, d]) {
-                    return Some(read_sectors(file, start..offset + (index + TRAILER_BYTES) as u64));
+                    return Some(read_sectors(
+                        file,
+                        start..offset + (index + TRAILER_BYTES) as u64,
+                    ));
                 }
             }
         }

@@ -146,8 +146,14 @@ impl Inventory {
             inventory.notes.push(note.to_owned());
         }
         inventory.salvage_tables(database)?;
-        let intact = inventory.live_tables().into_iter().map(|it| (it.keyspace, &it.info, it.info.entry_count));
-        let salvaged = inventory.salvaged_tables.values().map(|it| (it.keyspace, &it.info, it.contents.entry_count));
+        let intact = inventory
+            .live_tables()
+            .into_iter()
+            .map(|it| (it.keyspace, &it.info, it.info.entry_count));
+        let salvaged = inventory
+            .salvaged_tables
+            .values()
+            .map(|it| (it.keyspace, &it.info, it.contents.entry_count));
         let sources: Vec<_> = intact.chain(salvaged).collect();
         inventory.blobs = BlobInventory::collect(database, &blob_numbers, &sources)?;
         // The number of a missing blob file must not be reused either.

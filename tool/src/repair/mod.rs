@@ -195,7 +195,17 @@ fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan
     let copied_tables = inventory.unlisted_tables.clone();
     let salvaged = inventory.salvaged_tables.iter();
     let salvaged_counts = salvaged.map(|(id, it)| (*id, it.contents.entry_count)).collect();
-    Ok(Plan { salvaged_counts, edit, manifest_number, placement, blobs, copied_tables, wal, lost_files, notes })
+    Ok(Plan {
+        salvaged_counts,
+        edit,
+        manifest_number,
+        placement,
+        blobs,
+        copied_tables,
+        wal,
+        lost_files,
+        notes,
+    })
 }
 
 /// Returns a note on the entries that a corrupt table has lost.

@@ -108,7 +108,9 @@ impl<'a> Rewriter<'a> {
         let mut output = self.create_table(*keyspace, *level, info.applied, options)?;
         output.table.set_snapshot_bytes(info.snapshot_bytes);
         let database = self.database;
-        database.reread_table(info, entry_count, |key, tag, value| self.add(&mut output, key, tag, value))?;
+        database.reread_table(info, entry_count, |key, tag, value| {
+            self.add(&mut output, key, tag, value)
+        })?;
         output.finish()
     }
 

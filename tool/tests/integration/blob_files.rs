@@ -1,6 +1,6 @@
 //! Tests of the commands on databases with blob files, intact and corrupt.
 
-use crate::common::{is_manifest, self, Fixture, files, flip_bit, options, run};
+use crate::common::{self, Fixture, files, flip_bit, is_manifest, options, run};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,7 +1,9 @@
 //! Tests of the `repair` command. They delete or corrupt `CURRENT`, the manifest, tables or the
 //! WAL, repair the database, and compare its contents with a model.
 
-use crate::common::{is_manifest, self, Fixture, Model, files, flip_bit, options, run, run_failing};
+use crate::common::{
+    self, Fixture, Model, files, flip_bit, is_manifest, options, run, run_failing,
+};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -91,10 +93,7 @@ fn data_survives_loss_of_current_and_manifest() {
                 fs::remove_file(&current).unwrap();
             }
             if lose_manifest {
-                fixture
-                    .files(is_manifest)
-                    .iter()
-                    .for_each(|path| fs::remove_file(path).unwrap());
+                fixture.files(is_manifest).iter().for_each(|path| fs::remove_file(path).unwrap());
             }
             repair(&fixture);
             let expected = if lose_manifest {
@@ -141,10 +140,7 @@ fn range_tombstones_and_merge_operands_survive_loss_of_current() {
     let stdout = repair(&fixture);
     assert!(!stdout.contains("range deletes"), "{stdout}");
     assert!(fixture.contents() == fixture.model);
-    fixture
-        .files(is_manifest)
-        .iter()
-        .for_each(|manifest| fs::remove_file(manifest).unwrap());
+    fixture.files(is_manifest).iter().for_each(|manifest| fs::remove_file(manifest).unwrap());
     assert!(repair(&fixture).contains("range deletes"));
 }
 
@@ -178,10 +174,7 @@ fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
     check(&fixture);
     assert!(fixture.contents() == fixture.model);
 
-    fixture
-        .files(is_manifest)
-        .iter()
-        .for_each(|manifest| fs::remove_file(manifest).unwrap());
+    fixture.files(is_manifest).iter().for_each(|manifest| fs::remove_file(manifest).unwrap());
     let stdout = repair(&fixture);
     assert!(stdout.contains("ingest it again"), "{stdout}");
     let lost_tables = files(&path.join("lost-2"), |name| name.ends_with(".sst"));
@@ -463,10 +456,7 @@ fn leftover_compaction_inputs_do_not_change_contents() {
             }
         }
         fs::remove_file(fixture.path().join("CURRENT")).unwrap();
-        fixture
-            .files(is_manifest)
-            .iter()
-            .for_each(|path| fs::remove_file(path).unwrap());
+        fixture.files(is_manifest).iter().for_each(|path| fs::remove_file(path).unwrap());
         repair(&fixture);
         assert!(fixture.contents() == fixture.model, "seed {seed}");
     }

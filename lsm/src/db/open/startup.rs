@@ -33,8 +33,8 @@ use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCoun
 use crate::db::open::close::DbHandle;
 use crate::db::open::directory::{AccessMode, database_exists, lock, lock_shared};
 use crate::db::recovery::{
-    DeferredState, RecoveredState, Secondary, check_tables, deferred, highest_file_number, intact_change_files,
-    recover, replay_into_memory,
+    DeferredState, RecoveredState, Secondary, check_tables, deferred, highest_file_number,
+    intact_change_files, recover, replay_into_memory,
 };
 use crate::db::snapshot::Snapshots;
 use crate::db::state::Ballast;
@@ -195,7 +195,15 @@ fn start(
             (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?.0, Health::read_only())
         }
         (AccessMode::ReadWrite, None) => {
-            match recover(&jobs, &arenas, &options, &mut versions, is_new, &DeferredState::default(), clock) {
+            match recover(
+                &jobs,
+                &arenas,
+                &options,
+                &mut versions,
+                is_new,
+                &DeferredState::default(),
+                clock,
+            ) {
                 // Defer only if no new manifest is open for writing. Once one is, the old WAL is
                 // invalid.
                 Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {

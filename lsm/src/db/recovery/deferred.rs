@@ -14,13 +14,12 @@ use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::options::Options;
 use crate::base::range_tombstones::RangeTombstones;
-use crate::db::recovery::replay::DeferredState;
-use crate::version::keyspace::KeyspaceState;
 use crate::db::observability::TimedOperation;
 use crate::db::recovery::orphaned_files::remove_orphaned_files;
 use crate::db::recovery::recover::{
     RecoveredState, intact_change_files, recover, replay_into_memory, sequence_skip,
 };
+use crate::db::recovery::replay::DeferredState;
 use crate::db::state::{Ballast, CommitState, Conditions, DbInner, Health};
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{Wal, WalOptions};
@@ -28,6 +27,7 @@ use crate::format::edit::VersionEdit;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::JobContext;
 use crate::mem::arena::ArenaPool;
+use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
 use crate::version::set::VersionSet;
 use std::path::Path;
@@ -108,10 +108,13 @@ impl DbInner {
         replayed_bytes + change_bytes + memtable_bytes.min(1 << 20)
     }
 
-    fn conditions(&self) -> Conditions {
+    fn recovery_conditions(&self) -> Conditions {
         let read_state = self.current.state_full();
         Conditions {
-            range_tombstone_bytes: read_state.generations().map(|it| it.range_tombstone_bytes()).sum(),
+            range_tombstone_bytes: read_state
+                .generations()
+                .map(|it| it.range_tombstone_bytes())
+                .sum(),
             keyspace_count: read_state.active.memtables().count(),
             free_bytes: self.environment.disk.free_bytes(&self.directory).ok(),
         }
@@ -125,7 +128,9 @@ impl DbInner {
             let memtables = oldest_first.filter_map(|it| it.memtable(keyspace.record.id));
             let mut tombstones = RangeTombstones::clone(keyspace.version.range_tombstones());
             for unflushed in memtables.map(|it| it.range_tombstones(&snapshots)) {
-                unflushed.iter_tombstones().for_each(|it| tombstones.add(&it.start, &it.end, it.sequence));
+                unflushed
+                    .iter_tombstones()
+                    .for_each(|it| tombstones.add(&it.start, &it.end, it.sequence));
             }
             (!tombstones.is_empty()).then_some((keyspace.record.id, tombstones))
         };
@@ -142,7 +147,8 @@ impl DbInner {
     ) -> Result<()> {
         let (oldest_reader, mut removed_tables) = (self.snapshots.oldest(), Vec::new());
         for (id, tombstones) in &state.range_tombstones {
-            let tables = versions.keyspaces().get(*id).into_iter().flat_map(|it| it.version.tables());
+            let tables =
+                versions.keyspaces().get(*id).into_iter().flat_map(|it| it.version.tables());
             let deleted = tables.filter(|(_, table)| {
                 table.covered_since(tombstones).is_some_and(|since| since <= oldest_reader)
             });
@@ -183,34 +189,36 @@ impl DbInner {
         let required_bytes = self.deferred_recovery_bytes();
         let mut versions = self.versions.lock();
         let state = self.deferred_state(&versions);
-        if versions.manifest_number().is_some() && commit.failed_attempts.drop != Some(self.conditions()) {
+        if versions.manifest_number().is_some()
+            && commit.failed_attempts.drop != Some(self.recovery_conditions())
+        {
             let result = self.drop_deleted_tables(&mut versions, &state, commit.last_sequence);
-            result.inspect_err(|_| commit.failed_attempts.drop = Some(self.conditions()))?;
+            result
+                .inspect_err(|_| commit.failed_attempts.drop = Some(self.recovery_conditions()))?;
         }
         self.delete_obsolete_tables();
         // After a range delete, the recovery may have much less to write than the WAL holds.
-        let conditions = self.conditions();
+        let conditions = self.recovery_conditions();
         let may_fit = conditions.free_bytes.is_none_or(|bytes| bytes >= required_bytes)
-            || conditions.range_tombstone_bytes > 0 && commit.failed_attempts.recovery != Some(conditions);
+            || conditions.range_tombstone_bytes > 0
+                && commit.failed_attempts.recovery != Some(conditions);
         if !may_fit {
             return Err(Error::NoSpace { path: self.directory.clone() });
         }
         let result = self.run_recovery(&mut commit, &mut versions, &state);
-        result.inspect_err(|_| commit.failed_attempts.recovery = Some(self.conditions()))
+        result.inspect_err(|_| commit.failed_attempts.recovery = Some(self.recovery_conditions()))
     }
 
-    fn run_recovery(&self, commit: &mut CommitState, versions: &mut VersionSet, deferred: &DeferredState) -> Result<()> {
+    fn run_recovery(
+        &self,
+        commit: &mut CommitState,
+        versions: &mut VersionSet,
+        deferred: &DeferredState,
+    ) -> Result<()> {
         let clock = &self.environment.clock;
         let recovery_result = self.new_generation(commit, 0).and_then(|active| {
-            let state = recover(
-                &self.jobs,
-                &self.arenas,
-                &self.options,
-                versions,
-                false,
-                deferred,
-                clock,
-            )?;
+            let state =
+                recover(&self.jobs, &self.arenas, &self.options, versions, false, deferred, clock)?;
             if let Some(change_log) = &self.change_log {
                 let files = intact_change_files(&self.jobs.disk, &self.directory, versions)?;
                 change_log.reset(files, active.number());

@@ -80,11 +80,9 @@ pub(crate) fn recover(
     let live_through = versions.change_log_sequence();
     remove_change_files_after(disk, directory, live_through)?;
     let attempt = |versions: &mut VersionSet| {
-        replay_into_tables(jobs, arenas, options, versions, is_new, deferred).inspect_err(
-            |error| {
-                clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
-            },
-        )
+        replay_into_tables(jobs, arenas, options, versions, is_new, deferred).inspect_err(|error| {
+            clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
+        })
     };
     let ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records } =
         match attempt(versions) {

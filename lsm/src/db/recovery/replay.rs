@@ -10,6 +10,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::planted::{Bug, planted};
+use crate::base::range_tombstones::RangeTombstones;
 use crate::db::install::{apply_batch, batch_cost};
 use crate::db::recovery::orphaned_files::list_change_files;
 use crate::db::state::{ChangeBuffer, scan_change_files};
@@ -26,7 +27,6 @@ use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 use crate::version::keyspace::KeyspaceState;
 use crate::version::set::VersionSet;
-use crate::base::range_tombstones::RangeTombstones;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -116,7 +116,8 @@ impl<'a> Replay<'a> {
         self.snapshots.clone_from(&deferred.snapshots);
         for (id, tombstones) in &deferred.range_tombstones {
             if let Some(keyspace) = self.keyspaces.get_mut(*id) {
-                keyspace.version = Arc::new(keyspace.version.with_range_tombstones(tombstones.clone()));
+                keyspace.version =
+                    Arc::new(keyspace.version.with_range_tombstones(tombstones.clone()));
             }
         }
     }
@@ -245,7 +246,8 @@ impl<'a> Replay<'a> {
             let bytes = change_buffer.write_file(disk, directory)?;
             self.change_files.extend(change_buffer.first_sequence().map(|first| (first, bytes)));
             // The change log would delete these files, and the replay may need their space.
-            while self.change_files.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.change_bytes_max
+            while self.change_files.iter().map(|(_, bytes)| bytes).sum::<u64>()
+                > self.change_bytes_max
                 && let Some((first, _)) = self.change_files.pop_front()
             {
                 remove_files(&**disk, &[name::changes(directory, first)]);

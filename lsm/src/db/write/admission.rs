@@ -144,7 +144,8 @@ impl DbInner {
         let (mut commit, TargetPermit { mut space, allowance_bytes }) =
             self.await_target(commit, bytes, TARGET_COPIES * bytes, class == WriteClass::Ordinary)?;
         loop {
-            let needed_bytes = COPIES * bytes + self.new_table_bytes(&commit, &space, record, bytes);
+            let needed_bytes =
+                COPIES * bytes + self.new_table_bytes(&commit, &space, record, bytes);
             if !space.capacity.is_below(needed_bytes) {
                 break;
             }

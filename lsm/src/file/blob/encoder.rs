@@ -242,11 +242,9 @@ impl Encoder {
         }
         match (alone, dictionaries.payload()) {
             (Some(stored), _) => Encoded { role, ..Encoded::alone(stored) },
-            (None, payload) if payload.len() <= payload_bytes_max(value.len()) => Encoded {
-                frame_type: frame_type_with_dictionary(*kind),
-                payload,
-                role,
-            },
+            (None, payload) if payload.len() <= payload_bytes_max(value.len()) => {
+                Encoded { frame_type: frame_type_with_dictionary(*kind), payload, role }
+            }
             (None, _) => Encoded { role, ..Encoded::alone((Compression::None, value)) },
         }
     }

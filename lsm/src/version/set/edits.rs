@@ -222,7 +222,8 @@ impl VersionSet {
             }
         }
         // Deletes may make a merge that has outgrown its space smaller.
-        let flushed = edit.added_tables.iter().filter(|(_, level, it)| *level == 0 && it.tombstone_count > 0);
+        let flushed =
+            edit.added_tables.iter().filter(|(_, level, it)| *level == 0 && it.tombstone_count > 0);
         for state in flushed.filter_map(|(id, ..)| self.keyspaces.get(*id)) {
             state.version.tables().for_each(|(_, table)| table.set_growth_factor(1));
         }

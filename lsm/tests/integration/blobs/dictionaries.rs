@@ -6,8 +6,8 @@ use crate::fixture::{Fixture, MIB, key, options, value};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use treering_lsm::format::blob::parity::Parity;
 use treering_lsm::format::blob::dictionary::StoredValue;
+use treering_lsm::format::blob::parity::Parity;
 use treering_lsm::format::blob::{HEADER_BYTES, LENGTH_BYTES};
 use treering_lsm::io::read_whole;
 use treering_lsm::{Compression, Db, Durability, Options, SstFileWriter, WriteOptions};
@@ -81,7 +81,7 @@ fn dictionary_count(fixture: &Fixture) -> usize {
             let length = u32::from_le_bytes(*length) as usize;
             if Parity::decode(number, offset, &records[..length]).is_none()
                 && let StoredValue::WithDictionary { run, .. } =
-                StoredValue::open(number, offset, &records[..length]).unwrap()
+                    StoredValue::open(number, offset, &records[..length]).unwrap()
             {
                 runs.insert((number, run.offset));
             }

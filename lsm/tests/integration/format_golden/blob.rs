@@ -175,3 +175,10 @@ impl Pointer<'_> {
 pub fn count_garbage(files: &BTreeMap<u64, BlobFile>) -> usize {
     files.values().flat_map(BlobFile::values).filter(|record| !record.is_referenced).count()
 }
+
+/// Returns the size of an intact file as its references record it.
+pub fn size_without_parity(bytes: &[u8]) -> usize {
+    let mut reader = Reader::new("blob file", &bytes[bytes.len() - 12..]);
+    let record_offset = reader.u32() as usize;
+    if reader.u8() == 5 { record_offset } else { bytes.len() }
+}

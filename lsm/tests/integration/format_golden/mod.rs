@@ -393,7 +393,8 @@ fn independent_reader_checks_every_byte() {
         }
         for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".blob")) {
             let number = name.trim_end_matches(".blob").parse().unwrap();
-            let read = |bytes: &[u8]| drop(blob::decode_file(number, bytes));
+            let file_bytes = blob::size_without_parity(bytes);
+            let read = |bytes: &[u8]| drop(blob::decode_file(number, bytes, file_bytes));
             flips += assert_every_flip_is_detected(name, bytes, read);
         }
         assert!(flips > 4000, "only {flips} bytes of {version} were flipped");

@@ -15,6 +15,11 @@ fn data(db: &Db) -> Keyspace {
     db.keyspace("data").unwrap()
 }
 
+fn take_all_space(disk: &SimDisk) {
+    let _may_be_missing = disk.remove(Path::new("/db/BALLAST"));
+    disk.set_free_bytes(Some(0));
+}
+
 /// Returns the disk of a database that was killed after the neighbour had taken its ballast, and
 /// writers had filled its WAL ring buffer.
 fn exhausted_disk(options: &Options) -> SimDisk {
@@ -26,14 +31,13 @@ fn exhausted_disk(options: &Options) -> SimDisk {
     fixture.db.flush().unwrap();
     fixture.run_jobs();
     put(FLUSHED_COUNT).unwrap();
-    fixture.disk.remove(Path::new("/db/BALLAST")).unwrap();
     let error = (FLUSHED_COUNT..).find_map(|number| {
-        fixture.disk.set_free_bytes(Some(0));
+        take_all_space(&fixture.disk);
         put(number).err()
     });
     assert!(matches!(error, Some(Error::NoSpace { .. })), "{error:?}");
     let disk = fixture.disk.after_kill();
-    disk.set_free_bytes(Some(0));
+    take_all_space(&disk);
     disk
 }
 
@@ -74,7 +78,8 @@ fn deletes_survive_restarts_and_power_cuts_while_the_disk_stays_full() {
         assert!((0..round).all(|number| !has_key(&fixture.db, number)));
         assert!(has_key(&fixture.db, round) && has_key(&fixture.db, FLUSHED_COUNT));
         let keyspace = data(&fixture.db);
-        keyspace.delete_with(&key(round), &WriteOptions::sync()).unwrap();
+        let result = keyspace.delete_with(&key(round), &WriteOptions::sync());
+        assert!(result.is_ok(), "round {round}: {result:?} {:?}", fixture.paths(""));
         // These leave a torn tail.
         (0..100).for_each(|number| keyspace.delete(&[number; 60]).unwrap());
         assert!(!fixture.db.health().accepts_writes());

@@ -44,9 +44,16 @@ impl Wal {
         // After a power loss, the file may still have the header of an earlier epoch.
         let size = file.size().context("stat", &path)?.saturating_sub(WAL_HEADER_BYTES as u64);
         let is_stale = reader.ring.is_empty();
-        let capacity = if is_stale { size.min(RING_BYTES_MAX) / FRAME * FRAME } else { reader.ring.len() as u64 };
+        let capacity = if is_stale {
+            size.min(RING_BYTES_MAX) / FRAME * FRAME
+        } else {
+            reader.ring.len() as u64
+        };
         // A segment whose header cannot be read now may hold records that recovery has found.
-        if capacity < RING_BYTES_MIN || is_stale && recovered.first_undrained.is_some() || reader.unreadable_path.is_some() {
+        if capacity < RING_BYTES_MIN
+            || is_stale && recovered.first_undrained.is_some()
+            || reader.unreadable_path.is_some()
+        {
             return Ok(None);
         }
         reader.truncate_segments(&**disk, start.lsn, end)?;
