@@ -5,6 +5,7 @@
 //! io_uring.
 
 use crate::error::{CommandError, CommandResult};
+use crate::unreadable::UnreadableFiles;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::FormatVersion;
@@ -30,6 +31,7 @@ const CACHE_BYTES: u64 = 16 << 20;
 pub(crate) struct Database {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) path: PathBuf,
+    pub(crate) unreadable_files: UnreadableFiles,
     budget: Arc<MemoryBudget>,
     cache: Arc<BlockCache>,
     lock: Option<Box<dyn Lock>>,
@@ -56,7 +58,8 @@ impl Database {
         let budget = MemoryBudget::new(CACHE_BYTES);
         let cache = BlockCache::new(Arc::clone(&budget));
         let disk: Arc<dyn Disk> = Arc::new(PosixDisk::new());
-        Ok(Database { disk, path: path.to_owned(), budget, cache, lock: None })
+        let unreadable_files = UnreadableFiles::default();
+        Ok(Database { disk, path: path.to_owned(), unreadable_files, budget, cache, lock: None })
     }
 
     /// Returns the directory that contains `file`, and the file's kind as parsed from its name. The

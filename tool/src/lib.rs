@@ -26,6 +26,7 @@ mod scan;
 mod state;
 mod stats;
 mod table;
+mod unreadable;
 mod verify;
 mod wal;
 
@@ -36,13 +37,21 @@ use error::{CommandError, Verdict};
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
+use std::sync::Arc;
 use treering_lsm::Error;
+use treering_lsm::io::Disk;
 
-/// Runs the command line `arguments`, of which the first is the program's name. Invalid ones end the
-/// process. This function is for the stress tests, and is not a stable interface.
+/// Runs the command line `arguments`, of which the first is the program's name. Invalid ones end
+/// the process. `check` and `repair` access a closed database through `disk`.
+///
+/// This function is for the stress tests, and is not a stable interface.
 #[doc(hidden)]
-pub fn main(arguments: impl IntoIterator<Item = OsString>, out: &mut dyn Write) -> ExitCode {
-    let result = run(&Arguments::parse_from(arguments), out).and_then(|verdict| {
+pub fn main(
+    arguments: impl IntoIterator<Item = OsString>,
+    disk: Arc<dyn Disk>,
+    out: &mut dyn Write,
+) -> ExitCode {
+    let result = run(&Arguments::parse_from(arguments), disk, out).and_then(|verdict| {
         out.flush()?;
         Ok(verdict)
     });
@@ -62,18 +71,18 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>, out: &mut dyn Write) 
     }
 }
 
-fn run(arguments: &Arguments, out: &mut dyn Write) -> CommandResult {
+fn run(arguments: &Arguments, disk: Arc<dyn Disk>, out: &mut dyn Write) -> CommandResult {
     let json = arguments.json;
     match &arguments.command {
         Command::Manifest { target } => manifest::run(target, json, out),
         Command::Wal(arguments) => wal::run(arguments, json, out),
         Command::Table(arguments) => table::run(arguments, json, out),
         Command::Verify { files } => verify::run(files, json, out),
-        Command::Check { directory } => match check::run(directory, json, out) {
+        Command::Check { directory } => match check::run(directory, disk, json, out) {
             Err(CommandError::Engine(Error::Locked { .. })) => live::check(directory, json, out),
             result => result,
         },
-        Command::Repair(arguments) => repair::run(arguments, json, out),
+        Command::Repair(arguments) => repair::run(arguments, disk, json, out),
         Command::Stats { directory } => stats::run(directory, json, out),
         Command::Scan(arguments) => scan::run(arguments, json, out),
     }

@@ -6,7 +6,7 @@ pub(crate) mod block_source;
 pub mod bounds;
 pub mod change_file;
 pub mod copy;
-mod damaged;
+pub mod damaged;
 pub mod database_copy;
 pub(crate) mod drop_behind;
 pub mod manifest;

@@ -192,7 +192,7 @@ macro_rules! forward_path_calls {
         }
     };
 }
-use forward_path_calls;
+pub(crate) use forward_path_calls;
 
 /// A page cache hint for [`File::advise`], named as in `posix_fadvise`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -1,7 +1,7 @@
 //! Estimates the disk space that new tables take in addition to their entries.
 //!
-//! That is little for one keyspace. With hundreds of keyspaces or guard keys, a flush writes as many
-//! tables, and their unused blocks can take far more than the data.
+//! That is little for one keyspace. With hundreds of keyspaces or guard keys, a flush writes as
+//! many tables, and their unused blocks can take far more than the data.
 
 use crate::base::disk_blocks::DISK_BLOCK_BYTES;
 

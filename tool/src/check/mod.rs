@@ -17,12 +17,14 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::{self, RecordOrder, Recovered};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::io::Disk;
 
 /// The results of a check.
 #[derive(Debug, Default)]
@@ -40,8 +42,13 @@ pub(crate) struct Findings {
 }
 
 /// Runs the `check` command.
-pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> CommandResult {
-    let database = lock_database(directory)?;
+pub(crate) fn run(
+    directory: &Path,
+    disk: Arc<dyn Disk>,
+    json: bool,
+    out: &mut dyn Write,
+) -> CommandResult {
+    let database = lock_database(directory, disk)?;
     let findings = check(&database)?;
     let is_intact = findings.errors.is_empty();
     if json {
@@ -101,14 +108,21 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> CommandR
 
 /// Locks the database in `directory` for a check or a repair. Fails for an unfinished restore or
 /// checkpoint, which a repair would turn into a database that lacks most of its data.
-pub(crate) fn lock_database(directory: &Path) -> CommandResult<Database> {
+pub(crate) fn lock_database(directory: &Path, disk: Arc<dyn Disk>) -> CommandResult<Database> {
     let mut database = Database::open(directory)?;
+    database.disk = database.unreadable_files.record(disk);
     database.lock()?;
     Ok(database)
 }
 
 /// Checks the whole database. Corruption is returned in the findings, not as an error.
 pub(crate) fn check(database: &Database) -> CommandResult<Findings> {
+    let mut findings = check_files(database)?;
+    findings.errors.splice(..0, database.unreadable_files.errors());
+    Ok(findings)
+}
+
+fn check_files(database: &Database) -> CommandResult<Findings> {
     let mut findings = Findings::default();
     if let Some((lost_directory, _)) = find_interrupted_repair(database)? {
         let detail = "a repair was interrupted and the original WAL is in this directory; run \
@@ -138,12 +152,7 @@ pub(crate) fn check(database: &Database) -> CommandResult<Findings> {
     for entry in &entries {
         let Some(FileKind::Changes(first_sequence)) = entry.kind else { continue };
         if first_sequence <= manifest.state.change_log_sequence {
-            match read_changes(database, first_sequence) {
-                Err(error @ (Error::Corruption { .. } | Error::NewerFormat { .. })) => {
-                    findings.errors.push(error);
-                }
-                other => drop(other?),
-            }
+            findings.errors.extend(read_changes(database, first_sequence).err());
         }
     }
     let blob_files = referenced_files(manifest.state.tables().map(|(_, _, info)| info));

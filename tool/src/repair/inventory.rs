@@ -5,7 +5,7 @@ use super::blob_inventory::BlobInventory;
 use super::placement::Placement;
 use super::rewrite::self_contained_name;
 use crate::blobs::{blob_name, referenced_files};
-use crate::database::Database;
+use crate::database::{Database, file_name};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::report;
@@ -17,6 +17,7 @@ use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::manifest::walk;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::table_salvage::Salvage;
+use treering_lsm::file::wal;
 use treering_lsm::format::properties::Properties;
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::{Error, FormatVersion, Result};
@@ -134,7 +135,7 @@ impl Inventory {
             inventory.consider_manifest(database, number, current)?;
         }
         inventory.read_tables(database, &table_numbers)?;
-        inventory.base_is_complete = inventory.is_base_complete();
+        inventory.base_is_complete = inventory.is_base_complete(database);
         let is_loaded = |table: &&IntactTable| {
             let number = FileNumber(table.info.table_id);
             let listed = inventory.base.as_ref().and_then(|it| it.state.ingested_table(number));
@@ -311,7 +312,7 @@ impl Inventory {
         Ok(())
     }
 
-    fn is_base_complete(&self) -> bool {
+    fn is_base_complete(&self, database: &Database) -> bool {
         let Some(base) = &self.base else { return false };
         let state = &base.state;
         let exists = |number: u64| {
@@ -322,10 +323,21 @@ impl Inventory {
         base.contents.corruption.is_none()
             && state.tables().all(|(_, _, info)| exists(info.table_id))
             // A truncated manifest lacks the newest tables or the newest WAL epoch.
-            && self.tables.iter().all(|table| {
+            && (self.tables.iter().all(|table| {
                 table.info.table_id <= newest_file_number || is_uncommitted_output(state, table)
-            })
+            }) || self.is_confirmed(database, base))
             && self.wal_files.epoch().is_none_or(|epoch| epoch <= state.wal_start.epoch)
+    }
+
+    /// Returns true if `base` cannot have been truncated, so that newer tables come from a flush
+    /// that was interrupted: it is current, has a mirror, and the WAL continues where it ends.
+    fn is_confirmed(&self, database: &Database, base: &Manifest) -> bool {
+        let ManifestState { wal_start, durable_lsn, .. } = base.state;
+        let mirror = file_name(&name::mirror(&database.path, base.number));
+        let skip = &mut |_, _, _: &[u8]| Ok(());
+        base.durable_bytes.is_some()
+            && self.replaced_files.contains(&mirror)
+            && wal::recover(&database.disk, &database.path, wal_start, durable_lsn, skip).is_ok()
     }
 
     /// Returns true if the base manifest removed the table or dropped its keyspace.

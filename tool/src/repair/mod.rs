@@ -42,12 +42,14 @@ use rewrite::LOST_VALUES_FILE;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::sync::Arc;
 use treering_lsm::FormatVersion;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
 use treering_lsm::file::table_salvage::LostRange;
 use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::io::Disk;
 use wal_plan::{WalAction, WalPlan};
 
 /// The maximum number of lost key ranges that a plan lists for one table.
@@ -72,8 +74,13 @@ struct Plan {
 }
 
 /// Runs the `repair` command.
-pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> CommandResult {
-    let database = check::lock_database(&arguments.directory)?;
+pub(crate) fn run(
+    arguments: &Repair,
+    disk: Arc<dyn Disk>,
+    json: bool,
+    out: &mut dyn Write,
+) -> CommandResult {
+    let database = check::lock_database(&arguments.directory, disk)?;
     if let Some((lost_directory, staging_directory)) = execute::find_interrupted_repair(&database)?
     {
         if arguments.dry_run {

@@ -49,7 +49,8 @@ pub(super) struct PlannedMerge {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Placement {
     pub(super) placed: Vec<(KeyspaceId, u8, TableInfo)>,
-    /// Tables that keep their level, but are rewritten because they or their blob files are corrupt.
+    /// Tables that keep their level, but are rewritten because they or their blob files are
+    /// corrupt.
     pub(super) rewrites: Vec<(KeyspaceId, u8, TableInfo)>,
     pub(super) merges: Vec<PlannedMerge>,
 }

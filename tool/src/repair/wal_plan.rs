@@ -15,9 +15,8 @@
 //! because its segment has unflushed records, or because all of a keyspace's sequence numbers were
 //! reset to 0, so that its flush position is unknown.
 //!
-//! If the required part of the WAL has a hole, repair copies the readable records to a new WAL and
-//! moves the old files to `lost-<n>`. The next open would reject a WAL that ends before its durable
-//! LSN.
+//! If the required part of the WAL has a hole or an unreadable sector, repair copies the readable
+//! records to a new WAL and moves the old files to `lost-<n>`. The next open would reject them.
 
 use super::inventory::{IntactTable, Inventory};
 use crate::database::Database;
@@ -139,7 +138,8 @@ impl WalPlan {
             let recovered = wal::recover(&database.disk, &database.path, start, durable_lsn, apply);
             let expected_count =
                 summaries.iter().filter(|record| record.lsn >= start.lsn).count() as u64;
-            if recovered.is_ok_and(|recovered| recovered.records == expected_count) {
+            let is_readable = !plan.files.iter().any(|it| database.unreadable_files.contains(it));
+            if is_readable && recovered.is_ok_and(|it| it.records == expected_count) {
                 plan.start.lsn = start.lsn;
                 plan.records = expected_count;
                 return Ok(plan);

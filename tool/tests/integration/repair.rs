@@ -762,3 +762,15 @@ fn a_table_with_a_corrupt_footer_loses_no_entry() {
     assert!(stdout.contains("is corrupt, and loses 0 of"), "{stdout}");
     assert!(fixture.contents() == fixture.model);
 }
+
+#[test]
+fn the_output_of_an_interrupted_flush_does_not_cost_a_corrupt_table() {
+    let fixture = Fixture::with_data(9);
+    let table = fixture.files(|name| name.ends_with(".sst")).remove(0);
+    flip_bit(&table, table.metadata().unwrap().len() - 1);
+    write_table(&fixture, 900_000, &[(b"unflushed", 1 << 40, "value")]);
+    let stdout = repair(&fixture);
+    assert!(stdout.contains("loses 0 of") && !stdout.contains("range deletes"), "{stdout}");
+    assert!(stdout.contains("900000.sst: the manifest does not list it"), "{stdout}");
+    assert!(fixture.contents() == fixture.model);
+}

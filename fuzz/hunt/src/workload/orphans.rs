@@ -1,6 +1,6 @@
 //! Checks that a closed database has no orphaned files. Its directory may contain only the tables
-//! and blob files in its manifest, one manifest and its mirror, a few WAL segments, and the files that every
-//! database has.
+//! and blob files in its manifest, one manifest and its mirror, a few WAL segments, and the files
+//! that every database has.
 
 #![allow(clippy::disallowed_methods, reason = "inspects the directory independently of the engine")]
 

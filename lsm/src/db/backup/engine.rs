@@ -67,7 +67,8 @@ impl BackupEngine {
     /// - [`Error::InvalidOption`] if the path holds something other than backups.
     /// - [`Error::Io`] if the directory cannot be listed.
     pub fn open(directory: impl AsRef<Path>) -> Result<BackupEngine> {
-        // Sequential copies gain nothing from io_uring, which the process may not be allowed to call.
+        // Sequential copies gain nothing from io_uring, which the process may not be allowed to
+        // call.
         BackupEngine::open_in(&Environment::system(IoBackend::Posix)?, directory)
     }
 

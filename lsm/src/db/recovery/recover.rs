@@ -260,8 +260,8 @@ pub(super) fn sequence_skip(options: &Options, versions: &VersionSet, is_new: bo
         // A new database has not published any changes. Skipping 1 number writes a change file, so
         // the manifest records from its first edit that the change log is in use.
         true if is_new => 1,
-        // Skip even if the change log is now disabled. This run must not reuse sequence numbers that
-        // the previous run delivered to a change feed.
+        // Skip even if the change log is now disabled. This run must not reuse sequence numbers
+        // that the previous run delivered to a change feed.
         true => SEQUENCE_SKIP,
         false => 0,
     }

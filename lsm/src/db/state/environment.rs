@@ -16,7 +16,8 @@ pub enum Background {
     Threads,
     /// They run only in [`Db::step`](crate::Db::step) and in calls that need them to finish, such
     /// as a write that finds no free memtable. With a simulated disk the database is then
-    /// deterministic: the same calls and seed produce the same trace.
+    /// deterministic: the same calls and seed produce the same trace. Asynchronous calls
+    /// block, because there is no thread to run them.
     Manual,
 }
 

@@ -1,7 +1,7 @@
 //! The failures of a deferred recovery, which keep it from repeating work in vain.
 
-/// What decides whether freeing space or recovering can succeed. After a failure, either is repeated
-/// only once this has changed.
+/// What decides whether freeing space or recovering can succeed. After a failure, either is
+/// repeated only once this has changed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Conditions {
     pub(crate) range_tombstone_bytes: u64,

@@ -132,8 +132,8 @@ impl DbInner {
         self.check_impaired(class)
     }
 
-    /// Renews the credit, so that it covers `record`, which has `bytes`. May release the commit lock
-    /// to wait.
+    /// Renews the credit, so that it covers `record`, which has `bytes`. May release the commit
+    /// lock to wait.
     #[cold]
     pub(super) fn renew_credit<'a>(
         &'a self,

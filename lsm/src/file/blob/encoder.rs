@@ -34,8 +34,8 @@ const RECORD_OVERHEAD_BYTES: usize = LENGTH_BYTES + TRAILER_BYTES;
 const TRIAL_VALUES: usize = 16;
 /// A trial whose outcome is clear ends after this many.
 const CLEAR_TRIAL_VALUES: usize = 4;
-/// Otherwise a candidate must suit this many values. Fewer may be duplicates of its own, and with a useless
-/// dictionary a file recompresses every value that is relocated to it.
+/// Otherwise a candidate must suit this many values. Fewer may be duplicates of its own, and with a
+/// useless dictionary a file recompresses every value that is relocated to it.
 const WIN_COUNT_MIN: usize = 3;
 /// A trial ends early if the candidate has suited none of 2 or more values of this total size.
 const FUTILE_TRIAL_BYTES: usize = 8 << 10;
@@ -88,8 +88,9 @@ impl Trial {
             || self.is_clear() && self.win_count >= CLEAR_TRIAL_VALUES
     }
 
-    /// Returns true if the candidate has suited every value so far, and has saved 1/3 of their size.
-    /// Duplicates of the sample would save nearly all of it, and prove nothing about other values.
+    /// Returns true if the candidate has suited every value so far, and has saved 1/3 of their
+    /// size. Duplicates of the sample would save nearly all of it, and prove nothing about other
+    /// values.
     fn is_clear(&self) -> bool {
         let old_bytes = self.without_candidate.stored_bytes;
         self.win_count == self.value_count

@@ -46,7 +46,8 @@ impl ParityBuilder {
     }
 }
 
-/// Returns the dictionary of `run`, if only one sector of all runs of blob file `number` is corrupt.
+/// Returns the dictionary of `run`, if only one sector of all runs of blob file `number` is
+/// corrupt.
 pub(super) fn rebuild_dictionary(
     file: &dyn File,
     number: u64,

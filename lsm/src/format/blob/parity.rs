@@ -53,8 +53,8 @@ impl Parity {
         [&length.to_le_bytes()[..], &payload, &trailer].concat()
     }
 
-    /// Decodes the frame at `offset` of blob file `number`. Returns `None` if it is corrupt or holds
-    /// a value.
+    /// Decodes the frame at `offset` of blob file `number`. Returns `None` if it is corrupt or
+    /// holds a value.
     pub fn decode(number: u64, offset: u64, stored: &[u8]) -> Option<Parity> {
         let (frame_type, payload) = frame::open_padded(number, offset, stored).ok()?;
         let (rest, record_offset) = payload.split_last_chunk::<4>()?;

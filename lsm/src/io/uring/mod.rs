@@ -13,8 +13,8 @@
 //!    flight. If the ring itself fails, the buffers in flight are leaked and their requests
 //!    complete with the error, except as in 4.
 //! 4. If a ring cannot be created later (because of the locked memory limit or the descriptor
-//!    budget), that queue falls back to `posix`. If a policy refuses a ring that already exists, its
-//!    requests are repeated as blocking calls.
+//!    budget), that queue falls back to `posix`. If a policy refuses a ring that already exists,
+//!    its requests are repeated as blocking calls.
 //!
 //! Features that are deliberately not used:
 //! - `SQPOLL`, which occupies a core.

@@ -31,8 +31,8 @@ pub(super) const SUITE: Suite = Suite {
     number: 7,
     name: "bit-flip",
     guarantee: "A single flipped bit in any file never causes a wrong result: it is either \
-        harmless or reported as corruption of that file. After a repair, a bad sector has cost only \
-        the entries in it",
+        harmless or reported as corruption of that file. After a repair, a bad sector has cost \
+        only the entries in it",
     unit: "flips",
     ci_cases: 80,
     nightly_units: 6_000_000,

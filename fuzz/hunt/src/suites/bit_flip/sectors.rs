@@ -1,4 +1,4 @@
-//! Destroys one 4 KiB sector of a database, runs `treering-tool repair`, and counts the lost entries.
+//! Destroys one 4 KiB sector of a database, repairs the database, and counts the lost entries.
 //!
 //! A sector of a table, a blob file or the WAL may cost its share of the file's entries, and those
 //! of the 2 blocks or records that it touches. Any other sector costs nothing.
@@ -11,10 +11,13 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use treering_lsm::file::damaged::ReadInterceptor;
 use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::sim::SimDisk;
-use treering_lsm::{Db, Error, KeyspaceOptions, Options, ReadOptions};
+use treering_lsm::io::{Disk, OpenMode};
+use treering_lsm::{Db, Environment, Error, KeyspaceOptions, Options, ReadOptions};
 
 const SECTOR_BYTES: usize = 4096;
 /// The number of entries in each keyspace, and so the most in any file.
@@ -24,10 +27,17 @@ const KEYSPACES: [&str; 3] = ["documents", "small", "logged"];
 
 type Entries = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
 
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    Zeros,
+    Noise,
+    ReadError,
+}
+
 struct Sample {
     files: Files,
     entries: Entries,
-    /// Each sector, as a file name and an offset. The first ones are the first and last of each file.
+    /// Each sector, as a file name and an offset. Those at the ends of the files come first.
     sectors: Vec<(String, usize)>,
 }
 
@@ -98,24 +108,33 @@ fn create_sample() -> Result<Sample, TestFailure> {
     Ok(Sample { files, entries, sectors })
 }
 
-/// Runs case `index`. Does nothing once every sector has been overwritten with noise and with zeros.
+/// Runs case `index`. Does nothing once every sector has had every kind of damage.
 pub(super) fn destroy_and_repair(index: u64, counters: &mut Counters) -> Result<(), TestFailure> {
     static SAMPLE: OnceLock<Result<Sample, TestFailure>> = OnceLock::new();
     let sample = SAMPLE.get_or_init(create_sample).as_ref().map_err(Clone::clone)?;
-    let Some((file, offset)) = sample.sectors.get(index as usize / 2) else { return Ok(()) };
+    let Some((file, offset)) = sample.sectors.get(index as usize / 3) else { return Ok(()) };
+    let damage = [Damage::Zeros, Damage::Noise, Damage::ReadError][index as usize % 3];
     let mut bytes = sample.files[file].to_vec();
     let (mut random, file_bytes) = (Random::scrambled(index), bytes.len());
-    let sector = bytes[*offset..].iter_mut().take(SECTOR_BYTES);
-    sector.for_each(|byte| *byte = (index % 2 * random.next_u64()) as u8);
+    for byte in bytes[*offset..].iter_mut().take(SECTOR_BYTES) {
+        match damage {
+            Damage::Zeros => *byte = 0,
+            Damage::Noise => *byte = random.next_u64() as u8,
+            Damage::ReadError => {}
+        }
+    }
 
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     for (name, contents) in &sample.files {
         let contents = if name == file { &bytes } else { &**contents };
         std::fs::write(directory.path().join(name), contents).map_err(|error| error.to_string())?;
     }
-    let with_context =
-        |failure| format!("with a bad sector at offset {offset} of {file}: {failure}");
-    let entries = repair(directory.path()).map_err(with_context)?;
+    let with_context = |failure| format!("with {damage:?} at offset {offset} of {file}: {failure}");
+    let disk = match damage {
+        Damage::ReadError => with_read_error(&directory.path().join(file), *offset as u64)?,
+        _ => Arc::new(PosixDisk::new()),
+    };
+    let entries = repair(disk, directory.path()).map_err(with_context)?;
     if let Some(((keyspace, key), _)) =
         entries.iter().find(|(key, value)| sample.entries.get(key) != Some(value))
     {
@@ -137,15 +156,30 @@ pub(super) fn destroy_and_repair(index: u64, counters: &mut Counters) -> Result<
     }
 }
 
+/// Returns a disk on which the sector at `offset` of the file at `path` cannot be read, whatever
+/// the file's later names are.
+fn with_read_error(path: &Path, offset: u64) -> Result<Arc<dyn Disk>, TestFailure> {
+    let disk = Arc::new(PosixDisk::new());
+    let identity = disk.open(path, OpenMode::READ).map_err(|error| error.to_string())?.identity();
+    Ok(ReadInterceptor::wrap(disk, move |file, start, buffer| {
+        let overlaps = start < offset + SECTOR_BYTES as u64 && offset < start + buffer.len() as u64;
+        match overlaps && file.identity() == identity {
+            true => Err(std::io::Error::from_raw_os_error(libc::EIO)),
+            false => file.read_at(start, buffer),
+        }
+    }))
+}
+
 /// Repairs the database, and returns its entries.
-fn repair(directory: &Path) -> Result<Entries, TestFailure> {
+fn repair(disk: Arc<dyn Disk>, directory: &Path) -> Result<Entries, TestFailure> {
     for command in ["repair", "check"] {
         let arguments = ["treering-tool".into(), command.into(), OsString::from(directory)];
         let mut output = Vec::new();
-        if treering_tool::main(arguments, &mut output) != ExitCode::SUCCESS {
+        if treering_tool::main(arguments, Arc::clone(&disk), &mut output) != ExitCode::SUCCESS {
             return Err(format!("{command} failed: {}", String::from_utf8_lossy(&output)));
         }
     }
-    let entries = Db::open_read_only(directory, options()).and_then(|db| read_entries(&db));
+    let db = Db::open_read_only_in(Environment::manual(disk), directory, options());
+    let entries = db.and_then(|db| read_entries(&db));
     entries.map_err(|error| format!("after the repair: {error}"))
 }

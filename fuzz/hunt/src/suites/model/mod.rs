@@ -10,8 +10,8 @@
 //! - Clean closes and process crashes, some followed by a read-only open.
 //! - A raise of the format version, which nothing else may change.
 //!
-//! Some cases leave out a random half of these. Every case ends with a load of a random shape, after
-//! which the database must settle.
+//! Some cases leave out a random half of these. Every case ends with a load of a random shape,
+//! after which the database must settle.
 //!
 //! Size limits are small enough to fill up to 7 levels. The suite also reports its coverage, such
 //! as the levels that served reads, compactions, dropped tombstones and versions kept for

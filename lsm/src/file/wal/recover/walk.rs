@@ -7,10 +7,9 @@
 //!
 //! A segment whose header is corrupt is located by the checksum of its first fragment.
 //!
-//! When nothing validates at an LSN, the walk tries each later byte of the frame, and then the start
-//! of each frame, up to the last LSN that
-//! the epoch can have reached. The skipped range is a *hole*: either corruption, or a segment that
-//! was released and reused.
+//! When nothing validates at an LSN, the walk tries each later byte of the frame, and then the
+//! start of each frame, up to the last LSN that the epoch can have reached. The skipped range is a
+//! *hole*: either corruption, or a segment that was released and reused.
 //!
 //! The walk changes nothing on disk.
 
@@ -147,8 +146,8 @@ pub fn walk(
 }
 
 impl FragmentReader {
-    /// Adds the segments that have no valid header, but whose first fragment belongs to a frame from
-    /// `start` on.
+    /// Adds the segments that have no valid header, but whose first fragment belongs to a frame
+    /// from `start` on.
     fn locate_headerless(&mut self, start: Lsn) -> Result<()> {
         for (slot, file) in std::mem::take(&mut self.headerless) {
             let size = file.size().context("stat", file.path())?;
