@@ -14,8 +14,8 @@ const TABLE_BYTES_MIN: u64 = 4 * DISK_BLOCK_BYTES;
 /// The entry of a small table in the manifest and its mirror.
 const MANIFEST_ENTRY_BYTES: u64 = 512;
 /// The copies of a table's first or last key: in the index, the properties, the manifest and its
-/// mirror.
-pub(crate) const KEY_COPIES: u64 = 7;
+/// mirror, and in the reserve for their rewrite.
+pub(crate) const KEY_COPIES: u64 = 13;
 /// The most that a table with short keys adds: the unused part of its last block, the same for its
 /// blob file, and the parity of that file.
 pub(crate) const TABLE_OVERHEAD_BYTES_MAX: u64 = 3 * DISK_BLOCK_BYTES + MANIFEST_ENTRY_BYTES;

@@ -217,7 +217,7 @@ impl<'a> Picker<'a> {
         inputs: Inputs,
     ) -> Option<CompactionPlan> {
         if can_trivially_move(self.version, level, output_level, &inputs, &self.options) {
-            return Some(self.plan(output_level, inputs, CompactionAction::TrivialMove));
+            return self.fit(self.plan(output_level, inputs, CompactionAction::TrivialMove));
         }
         let extended =
             (level == 0).then(|| extend_to_next_level(self.version, output_level, &inputs));

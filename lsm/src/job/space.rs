@@ -23,7 +23,7 @@
 pub use crate::base::disk_blocks::DISK_BLOCK_BYTES;
 
 use crate::base::options::KeyspaceOptions;
-use crate::job::new_tables::{self, TableCounts};
+use crate::job::new_tables::{self, TABLE_OVERHEAD_BYTES_MAX, TableCounts};
 use crate::version::garbage::DataSize;
 use std::borrow::Cow;
 
@@ -195,6 +195,8 @@ pub struct Room {
     pub safe_bytes: u64,
     /// A larger step cannot run.
     pub max_bytes: u64,
+    /// A trivial move frees nothing, so it may add only this much to the manifest.
+    pub move_bytes: u64,
     /// If false, sizes assume that a compaction drops no entry.
     pub trusts_estimates: bool,
     /// The largest size of a new table or blob file.
@@ -207,6 +209,7 @@ impl Room {
         preferred_bytes: u64::MAX,
         safe_bytes: u64::MAX,
         max_bytes: u64::MAX,
+        move_bytes: u64::MAX,
         trusts_estimates: true,
         step_bytes: u64::MAX,
     };
@@ -378,7 +381,7 @@ impl Assessment {
 
     /// Returns the headroom at which a database that rejects writes accepts them again.
     pub fn resume_bytes(&self) -> u64 {
-        self.step_bytes / 8
+        self.step_bytes / 8 + TABLE_OVERHEAD_BYTES_MAX
     }
 
     /// Returns the space that a compaction may take without getting in the way of writers.

@@ -16,7 +16,7 @@ const WRITE_COUNT_MAX: u64 = 20_000;
 #[derive(Clone, Debug)]
 pub(super) struct Shape {
     keyspace_count: u64,
-    key_bytes: usize,
+    pub(super) key_bytes: usize,
     /// If true, keys differ only in their last 8 bytes, and otherwise in their first 8.
     has_shared_prefix: bool,
     is_ascending: bool,

@@ -193,7 +193,7 @@ impl DbInner {
         &self,
         commit: &CommitState,
         space: &Assessment,
-        Record { parts, count, .. }: Record<'_>,
+        Record { parts, count, cost, .. }: Record<'_>,
         bytes: u64,
     ) -> u64 {
         let bytes_max = u64::from(count) * TABLE_OVERHEAD_BYTES_MAX + (COPIES + KEY_COPIES) * bytes;
@@ -201,11 +201,15 @@ impl DbInner {
             return 0;
         }
         let (encoded, read_state) = (parts.concat(), self.current.state());
+        let is_first = !commit.active.has_room(cost)
+            || space.flush_bytes().is_some_and(|it| commit.active.used_bytes() as u64 >= it);
         let may_add_table = |operation: &Operation<'_>| {
             let version = read_state.version(operation.keyspace);
             let memtable = commit.active.memtable(operation.keyspace);
             operation.kind != Kind::DeleteRange
-                && (memtable.is_some_and(|it| it.longest_key_bytes() < operation.key.len() as u64)
+                && (is_first
+                    || memtable
+                        .is_some_and(|it| it.longest_key_bytes() < operation.key.len() as u64)
                     || version.is_some_and(|it| !it.guard_keys().keys().is_empty()))
         };
         let operations = BatchReader::new(&encoded, count).flatten().filter(may_add_table);

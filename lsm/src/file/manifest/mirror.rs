@@ -19,6 +19,8 @@ pub(super) struct Mirror {
     offset: u64,
     /// The bytes from `offset` on.
     unwritten: Vec<u8>,
+    /// The kernel drops the pages of a failed sync, so a second one would achieve nothing.
+    has_failed_sync: bool,
 }
 
 impl Mirror {
@@ -34,7 +36,7 @@ impl Mirror {
         if file.size().ok()? > contents.len() as u64 {
             file.set_size(contents.len() as u64).ok()?;
         }
-        Some(Mirror { file, offset: 0, unwritten: contents })
+        Some(Mirror { file, offset: 0, unwritten: contents, has_failed_sync: false })
     }
 
     pub(super) fn append(&mut self, bytes: &[u8]) {
@@ -46,6 +48,6 @@ impl Mirror {
 
     pub(super) fn sync(&mut self) {
         self.append(&[]);
-        let _best_effort = self.file.sync_data();
+        self.has_failed_sync = self.has_failed_sync || self.file.sync_data().is_err();
     }
 }

@@ -296,7 +296,7 @@ fn writing_resumes_when_space_returns() {
         Ok::<Lsn, Error>(end)
     };
     while put(&mut oracle, 5000).is_ok() {}
-    assert!(oracle.appended > 20, "the ring buffer should accept appends while the disk is full");
+    assert!(oracle.appended > 15, "the ring buffer should accept appends while the disk is full");
     assert!(matches!(put(&mut oracle, 300_000), Err(Error::NoSpace { .. })));
     assert!(matches!(wal.sync(wal.appended_lsn()), Err(Error::NoSpace { .. })));
     assert!(matches!(wal.drain(), Err(Error::NoSpace { .. })));

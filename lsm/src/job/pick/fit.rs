@@ -19,7 +19,7 @@ impl Picker<'_> {
     /// Estimates the disk space that `plan` takes while it runs.
     pub fn output_bytes(&self, plan: &CompactionPlan) -> u64 {
         let has_snapshots = self.context.oldest_snapshot < SEQUENCE_MAX;
-        plan.output_bytes(has_snapshots || !self.context.room.trusts_estimates)
+        plan.output_bytes(has_snapshots || !self.context.room.trusts_estimates) + plan.edit_bytes()
     }
 
     /// Returns true if `plan` leaves enough disk space to writers and other compactions.
@@ -31,6 +31,9 @@ impl Picker<'_> {
     /// Returns `plan` if it fits, or else its first step. Returns `None` if there is no room for
     /// that either.
     pub(super) fn fit(&self, plan: CompactionPlan) -> Option<CompactionPlan> {
+        if plan.action == CompactionAction::TrivialMove {
+            return (plan.edit_bytes() <= self.context.room.move_bytes).then_some(plan);
+        }
         if self.fits(&plan) {
             return Some(plan);
         }

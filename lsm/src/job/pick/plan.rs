@@ -100,6 +100,15 @@ impl CompactionPlan {
         (written_bytes as f64 * kept_share) as u64 + self.split_count() * DISK_BLOCK_BYTES
     }
 
+    /// Estimates the whole blocks that the first and last keys of the outputs add to the manifest
+    /// and its mirror.
+    pub(crate) fn edit_bytes(&self) -> u64 {
+        let infos = self.inputs.iter().map(|(_, table)| table.info());
+        let key_bytes: usize = infos.map(|info| info.smallest.len() + info.largest.len()).sum();
+        let copy_count = if self.action == CompactionAction::Drop { 0 } else { 2 };
+        key_bytes as u64 / DISK_BLOCK_BYTES * DISK_BLOCK_BYTES * copy_count
+    }
+
     /// Returns the size of `table` and of those of its values that are relocated.
     fn rewritten_bytes(&self, table: &Table) -> u64 {
         let references = table.info().blob_references.iter();

@@ -4,7 +4,7 @@
 //! Only files of similar size are merged, so the number of times that a byte is rewritten is
 //! logarithmic.
 
-use crate::base::disk_blocks::DISK_BLOCK_BYTES;
+use crate::base::disk_blocks::{DISK_BLOCK_BYTES, allocated_bytes};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
 use crate::job::new_tables::is_crowded;
@@ -66,10 +66,8 @@ impl Picker<'_> {
                 && bytes <= spare_bytes
             {
                 spare_bytes -= bytes;
-                size_classes
-                    .entry((bytes_max / bytes).ilog(RUN_MIN as u64))
-                    .or_default()
-                    .push(number);
+                let share = (bytes_max / allocated_bytes(bytes)).max(1);
+                size_classes.entry(share.ilog(RUN_MIN as u64)).or_default().push(number);
             }
         }
         let mut files: Vec<u64> =

@@ -48,9 +48,9 @@ fn other_tasks_run_while_the_wal_ring_buffer_is_full() {
         let rig = Rig::warm(&options());
         rig.hold(files("wal"));
         let db = rig.db.clone();
-        // The ring buffer has 512 KiB, and the memtable twice as much.
+        // The ring buffer accepts 384 KiB, and the memtable 1 MiB.
         executor.run(async move {
-            for number in 0..52 {
+            for number in 0..39 {
                 db.put_async(&key(number), &[7; 10_000], BUFFERED).await.unwrap();
             }
         });
@@ -58,7 +58,7 @@ fn other_tasks_run_while_the_wal_ring_buffer_is_full() {
         rig.run_held(executor, async move {
             db.put_async(b"last", &[7; 10_000], BUFFERED).await.unwrap();
         });
-        assert_eq!(contents(&rig.db).len(), 53);
+        assert_eq!(contents(&rig.db).len(), 40);
     }
 }
 

@@ -221,27 +221,28 @@ fn open_succeeds_on_a_full_disk_by_releasing_the_ballast() {
     assert_all_keys_present(&open(&disk, &options).unwrap());
 }
 
-/// A recovery that runs out of space leaves the directory unchanged, so it can be retried. It
-/// succeeds once space is available.
+/// A recovery that runs out of space leaves no file behind, so it can be retried. It succeeds once
+/// space is available.
 #[test]
-fn recovery_without_enough_space_leaves_the_directory_unchanged() {
+fn recovery_without_enough_space_leaves_no_files() {
     let mut deferred_count = 0;
     for free_bytes in (0..).step_by(700) {
         let disk = disk_after_kill(&tiny_options());
         let directory = std::path::Path::new("/db");
         disk.remove(&directory.join("BALLAST")).unwrap();
         disk.set_free_bytes(Some(free_bytes));
-        let state_before = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
+        let old_names = disk.list(directory).unwrap();
         let db = open(&disk, &tiny_options()).unwrap();
-        // Only a deferred recovery rejects deletes.
-        if db.delete(b"missing").is_ok() {
+        let names = disk.list(directory).unwrap();
+        // A recovery that completes replaces the manifest.
+        if old_names.iter().any(|name| name.starts_with("MANIFEST") && !names.contains(name)) {
             break;
         }
         assert_all_keys_present(&db);
         db.close().unwrap();
         deferred_count += 1;
-        let state_after = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
-        assert_eq!(state_after, state_before, "the directory changed with {free_bytes} bytes free");
+        assert!(names.iter().all(|name| old_names.contains(name)), "{free_bytes}: {names:?}");
+        assert!(disk.free_bytes(directory).unwrap() >= free_bytes);
         disk.set_free_bytes(None);
         assert_all_keys_present(&open(&disk, &tiny_options()).unwrap());
     }

@@ -69,8 +69,11 @@ impl Fixture {
     }
 
     fn poll_get(&self, index: usize) -> Poll<Result<Vec<u8>, Error>> {
-        let get = pin!(self.keyspace.get_async(&index.to_be_bytes(), &uncached()));
-        get.poll(&mut Context::from_waker(Waker::noop())).map_ok(|value| value.unwrap().to_vec())
+        let mut get = pin!(self.keyspace.get_async(&index.to_be_bytes(), &uncached()));
+        let mut poll = || get.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        // The first poll may only yield.
+        let first = poll();
+        if first.is_ready() { first } else { poll() }.map_ok(|value| value.unwrap().to_vec())
     }
 
     fn files(&self, extension: &str) -> Vec<PathBuf> {

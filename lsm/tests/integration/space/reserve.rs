@@ -157,13 +157,13 @@ fn a_buffered_write_that_fails_for_lack_of_space_has_no_effect() {
 #[test]
 fn a_deferred_recovery_completes_on_a_small_disk() {
     let fixture = open_on_disk_of(2 * MIB, &Options::default());
-    fixture.fill(0..150, 10_000);
+    fixture.fill(0..120, 10_000);
     let free_bytes = fixture.disk.free_bytes(Path::new("/db")).unwrap();
-    (150..153).for_each(|number| fixture.db.put(&key(number), &value(number, 10_000)).unwrap());
+    (120..123).for_each(|number| fixture.db.put(&key(number), &value(number, 10_000)).unwrap());
     let image = fixture.disk.after_kill();
     image.set_free_bytes(Some(0));
     let fixture = Fixture::open(image, "/db", &Options::default());
-    assert!(matches!(fixture.db.delete(&key(0)), Err(Error::NoSpace { .. })));
+    assert!(matches!(fixture.db.put(&key(0), b""), Err(Error::NoSpace { .. })));
     fixture.disk.set_free_bytes(Some(free_bytes));
     fixture.run_jobs();
     fixture.db.delete_range(..key(75)).unwrap();
