@@ -94,28 +94,19 @@ fn put_sized(
     })
 }
 
-/// Writes until a put fails with NO_SPACE. The first few failed puts, which run into the full disk,
-/// may have an unknown outcome instead, but must still name the cause.
+/// Writes until a put fails with NO_SPACE. A put that runs into a full disk may have an unknown
+/// outcome instead, but must still name the cause. That can recur after any pause, because a probe
+/// makes a replica count as writable while it has room for smaller values.
 fn assert_reports_no_space(node: &NodeProcess, keyspace: &str) {
-    let (mut unknown_count, mut keys) = (0, (0..).map(|number| format!("big{number}")));
+    let mut keys = (0..).map(|number| format!("big{number}"));
     wait_until("a write fails with NO_SPACE", || {
-        // An unknown outcome is followed by the next put at once. After a pause, a probe may have
-        // found room for smaller values.
-        for key in keys.by_ref().take(100) {
-            // The node frees some space of its own, in which one key could be overwritten forever.
-            let Err((reason, message)) = put_once(node, keyspace, &key) else { continue };
-            // Peers that have just restarted may still be marked as down.
-            if reason == "UNAVAILABLE" {
-                return false;
-            }
+        // The node frees some space of its own, in which one key could be overwritten forever.
+        let failures = keys.by_ref().take(100).filter_map(|it| put_once(node, keyspace, &it).err());
+        // Peers that have just restarted may still be marked as down.
+        failures.take_while(|(reason, _)| reason != "UNAVAILABLE").any(|(reason, message)| {
             assert!(message.contains("no space left"), "{reason}: {message}");
-            if reason == "NO_SPACE" {
-                return true;
-            }
-            unknown_count += 1;
-            assert!(unknown_count < 5, "{reason}: {message}");
-        }
-        false
+            reason == "NO_SPACE"
+        })
     });
 }
 
