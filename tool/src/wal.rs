@@ -111,6 +111,17 @@ impl WalFiles {
         headers.map(|header| header.epoch).chain(self.ring.map(|ring| ring.epoch)).max()
     }
 
+    /// Returns true if the segment of `position` has been reused or deleted.
+    pub(crate) fn has_recycled(&self, WalStart { epoch, lsn }: WalStart) -> bool {
+        // A segment without a valid header may be the one.
+        let may_contain = |segment: &Segment| {
+            segment.header.is_none_or(|it| {
+                it.epoch == epoch && (it.base..it.base + it.capacity).contains(&lsn)
+            })
+        };
+        !self.segments.iter().any(may_contain)
+    }
+
     /// Returns the first LSN of each segment of `epoch`, in ascending order.
     pub(crate) fn base_lsns(&self, epoch: u64) -> Vec<u64> {
         let headers = self.segments.iter().filter_map(|segment| segment.header);

@@ -329,15 +329,20 @@ impl Inventory {
             && self.wal_files.epoch().is_none_or(|epoch| epoch <= state.wal_start.epoch)
     }
 
-    /// Returns true if `base` cannot have been truncated, so that newer tables come from a flush
-    /// that was interrupted: it is current, has a mirror, and the WAL continues where it ends.
+    /// Returns true if `base` has not been truncated, so that newer tables come from a flush that
+    /// was interrupted. There are 3 witnesses, of which one may be corrupt or missing.
     fn is_confirmed(&self, database: &Database, base: &Manifest) -> bool {
+        let (disk, directory) = (&database.disk, &database.path);
         let ManifestState { wal_start, durable_lsn, .. } = base.state;
-        let mirror = file_name(&name::mirror(&database.path, base.number));
-        let skip = &mut |_, _, _: &[u8]| Ok(());
-        base.durable_bytes.is_some()
-            && self.replaced_files.contains(&mirror)
-            && wal::recover(&database.disk, &database.path, wal_start, durable_lsn, skip).is_ok()
+        let [path, mirror_path] = name::manifest_files(directory, base.number);
+        let mirror = walk::walk_file(disk, &mirror_path, base.number, 0);
+        let witnesses = [
+            mirror.is_ok_and(|it| it.corruption.is_none() && it.end == base.contents.end),
+            base.durable_bytes.is_some() && !database.unreadable_files.contains(&file_name(&path)),
+            wal::recover(disk, directory, wal_start, durable_lsn, &mut |_, _, _| Ok(())).is_ok(),
+        ];
+        witnesses.into_iter().filter(|confirms| *confirms).count() >= 2
+            && (witnesses[2] || !self.wal_files.has_recycled(wal_start))
     }
 
     /// Returns true if the base manifest removed the table or dropped its keyspace.

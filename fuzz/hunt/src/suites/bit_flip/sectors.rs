@@ -97,7 +97,15 @@ fn create_sample() -> Result<Sample, TestFailure> {
     let disk = SimDisk::new(1);
     let entries =
         write_sample(&disk).map_err(|error| format!("cannot write {DIRECTORY}: {error}"))?;
-    let files = read_files(&disk).map_err(|error| error.to_string())?;
+    let mut files = read_files(&disk).map_err(|error| error.to_string())?;
+    // Add the tables of a flush that was killed before its manifest edit.
+    let flushed = open(&disk, &options()).and_then(|db| db.close());
+    flushed.map_err(|error| error.to_string())?;
+    for (name, bytes) in read_files(&disk).map_err(|error| error.to_string())? {
+        if let Some(FileKind::Table(_)) = name::parse(&name) {
+            files.entry(name).or_insert(bytes);
+        }
+    }
     let offsets = |bytes: usize| (0..bytes).step_by(SECTOR_BYTES);
     let mut sectors: Vec<(String, usize)> = files
         .iter()
