@@ -5,8 +5,8 @@ use std::cell::Cell;
 
 /// A future yields after this much work, which takes about 0.1 ms. Work is measured in the bytes
 /// that are loaded or copied, and each entry adds [`ENTRY_WORK_BYTES`].
-pub(crate) const YIELD_WORK_BYTES: usize = 256 << 10;
-pub(crate) const ENTRY_WORK_BYTES: usize = 1 << 10;
+const YIELD_WORK_BYTES: usize = 256 << 10;
+const ENTRY_WORK_BYTES: usize = 1 << 10;
 
 thread_local! {
     /// The work that gets and writes have done on this thread since one of them yielded.
@@ -17,8 +17,16 @@ thread_local! {
 /// yield once before it returns the result.
 #[inline]
 pub(crate) fn must_yield(entry_count: usize, bytes: usize) -> bool {
-    let work_bytes = WORK_BYTES.get() + entry_count * ENTRY_WORK_BYTES + bytes;
-    let is_due = work_bytes >= YIELD_WORK_BYTES;
-    WORK_BYTES.set(if is_due { 0 } else { work_bytes });
+    add_work(entry_count, bytes);
+    let is_due = WORK_BYTES.get() >= YIELD_WORK_BYTES;
+    if is_due {
+        WORK_BYTES.set(0);
+    }
     is_due
+}
+
+/// Records work that is done before the next call of [`must_yield`].
+#[inline]
+pub(crate) fn add_work(entry_count: usize, bytes: usize) {
+    WORK_BYTES.set(WORK_BYTES.get() + entry_count * ENTRY_WORK_BYTES + bytes);
 }

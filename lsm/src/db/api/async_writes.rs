@@ -16,9 +16,10 @@ impl Keyspace {
     /// The future returns the errors of [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// The call copies `key` and `value`. A logged write then takes 2 thread switches, which
-    /// pending writes share, as all pending `Sync` writes share one disk write. For throughput, use
-    /// batches or keep several writes pending.
+    /// The call copies `key` and `value`. Another thread then commits a logged write, which takes
+    /// several times as long as a blocking put. Both threads poll briefly before they sleep.
+    /// Pending `Sync` writes share one disk write. For throughput, use batches or keep several
+    /// writes pending.
     ///
     /// # Examples
     ///

@@ -13,7 +13,8 @@ impl Db {
     /// the same machine. It need not be running, and may be closed and reopened at any time.
     ///
     /// A secondary modifies no file and takes no lock. It shows the state at the time of this call
-    /// until [`Db::catch_up`] is called. Otherwise it behaves as after [`Db::open_read_only`].
+    /// until [`Db::catch_up`] is called, which a [backup](crate::BackupEngine::create) may do.
+    /// Otherwise it behaves as after [`Db::open_read_only`].
     ///
     /// The primary deletes files without regard to secondaries, so a secondary keeps all of its
     /// tables and blob files open. The disk space of a deleted file is freed only after the next

@@ -3,6 +3,7 @@
 #[cfg(doc)]
 use crate::base::error::Error;
 use crate::base::error::Result;
+use crate::base::yielding::must_yield;
 use crate::db::open::DbHandle;
 use crate::db::write::WriteProgress;
 use std::fmt;
@@ -58,6 +59,12 @@ pub struct WriteFuture {
 
 impl WriteFuture {
     pub(crate) fn new(handle: &Arc<DbHandle>, progress: WriteProgress) -> WriteFuture {
+        let progress = match progress {
+            WriteProgress::Done(Ok(())) if handle.inner.has_async_threads() && must_yield(1, 0) => {
+                WriteProgress::Yielding
+            }
+            progress => progress,
+        };
         let handle = matches!(progress, WriteProgress::Waiting(_)).then(|| Arc::clone(handle));
         WriteFuture { progress: Some(progress), handle }
     }

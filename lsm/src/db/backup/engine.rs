@@ -117,8 +117,13 @@ impl BackupEngine {
         handle.inner.health.check_open()?;
         let _lock = self.store.lock()?;
         let mut result = self.add_backup(&handle.inner);
+        let directory = Some(handle.inner.directory.as_path());
+        let is_missing_source = |error: &Error| {
+            is_missing_file(error)
+                && matches!(error, Error::Io { path, .. } if path.parent() == directory)
+        };
         for _ in 0..CATCH_UPS_MAX {
-            if handle.secondary.is_some() && result.as_ref().is_err_and(is_missing_file) {
+            if handle.secondary.is_some() && result.as_ref().is_err_and(is_missing_source) {
                 result = db.catch_up().and_then(|()| self.add_backup(&handle.inner));
             }
         }

@@ -21,7 +21,7 @@ use crate::base::cache_only::scan_cached_counting;
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::slice::PinnedSlice;
-use crate::base::yielding::{ENTRY_WORK_BYTES, YIELD_WORK_BYTES};
+use crate::base::yielding::{add_work, must_yield};
 use crate::db::read::cursor::{Cursor, CursorView};
 use crate::db::read::options::ReadOptions;
 use crate::db::state::DbInner;
@@ -126,8 +126,6 @@ pub(crate) struct AsyncScan {
     returned_bytes: usize,
     /// The value of `returned_bytes` from which cache-only steps are tried again.
     retry_bytes: usize,
-    /// The work done since the scan last returned `Pending`.
-    work_bytes: usize,
 }
 
 impl AsyncScan {
@@ -145,7 +143,6 @@ impl AsyncScan {
             last_key: None,
             returned_bytes: 0,
             retry_bytes: 0,
-            work_bytes: 0,
         })
     }
 
@@ -158,21 +155,17 @@ impl AsyncScan {
 
     /// Polls for the next entry. Must not be called again after the end or an error.
     pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Step> {
-        let step = if self.work_bytes < YIELD_WORK_BYTES {
-            self.poll_step(waker)?
-        } else {
+        if must_yield(1, 0) {
             waker.wake_by_ref();
-            Poll::Pending
-        };
-        match &step {
-            Poll::Ready(Some((key, value))) => {
-                self.last_key.get_or_insert_default().clone_from(key);
-                self.returned_bytes += key.len() + value.len() + ENTRY_OVERHEAD_BYTES;
-                self.work_bytes += key.len() + value.len() + ENTRY_WORK_BYTES;
-            }
-            _ => self.work_bytes = 0,
+            return Poll::Pending;
         }
-        step.map(Ok)
+        let entry = ready!(self.poll_step(waker))?;
+        if let Some((key, value)) = &entry {
+            self.last_key.get_or_insert_default().clone_from(key);
+            self.returned_bytes += key.len() + value.len() + ENTRY_OVERHEAD_BYTES;
+            add_work(0, key.len() + value.len());
+        }
+        Poll::Ready(Ok(entry))
     }
 
     fn poll_step(&mut self, waker: &Waker) -> Poll<Step> {
@@ -202,7 +195,7 @@ impl AsyncScan {
             return None;
         }
         let (step, work_bytes) = scan_cached_counting(|| self.scanner.step(&self.db));
-        self.work_bytes += work_bytes;
+        add_work(0, work_bytes);
         if let Ok(None) = step {
             self.scanner.restart_after(self.last_key.take());
             self.retry_bytes = self.returned_bytes.saturating_mul(RETRY_GROWTH);

@@ -35,7 +35,7 @@ impl Workers {
         let is_shared = options.shared_resources.is_some();
         let read_threads_max = if is_shared { SHARED_READ_THREADS_MAX } else { READ_THREADS_MAX };
         Workers {
-            writes: WorkQueue::new("treering-write", 1),
+            writes: WorkQueue::for_short_jobs("treering-write"),
             syncs: WorkQueue::new("treering-sync", 1),
             reads: WorkQueue::new("treering-scan", read_threads_max),
         }

@@ -20,6 +20,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
 
+/// In a queue of short jobs, an idle thread yields this often before it sleeps, and the future of a
+/// job that is first in the queue is polled this often before it sleeps. Waking a thread takes far
+/// longer than such a job.
+const IDLE_YIELD_COUNT: u32 = 50;
+const EAGER_POLL_COUNT: u32 = 32;
+
 /// A job calls its argument once its work is done, before it wakes its future. The woken task may
 /// submit more work at once, and must not find the queue busy with the job that woke it.
 type Job = Box<dyn FnOnce(&dyn Fn()) + Send>;
@@ -36,6 +42,7 @@ struct State {
 
 #[derive(Default)]
 struct Shared {
+    has_short_jobs: bool,
     state: Mutex<State>,
     job_queued: Condvar,
 }
@@ -43,10 +50,11 @@ struct Shared {
 impl Shared {
     /// Runs jobs until the queue is closed and empty. This is the main loop of a thread.
     fn run(&self) {
-        let mut state = self.state.lock();
+        let (mut state, mut idle_count) = (self.state.lock(), 0);
         loop {
             if let Some((_, job)) = state.queued.pop_first() {
                 state.running_count += 1;
+                idle_count = 0;
                 let run_job = || job(&|| self.state.lock().running_count -= 1);
                 // Only a waker can panic here. The panic hook has reported that, and the other
                 // jobs still need this thread.
@@ -54,6 +62,9 @@ impl Shared {
                     MutexGuard::unlocked(&mut state, || catch_unwind(AssertUnwindSafe(run_job)));
             } else if state.is_closed {
                 return;
+            } else if self.has_short_jobs && idle_count < IDLE_YIELD_COUNT {
+                idle_count += 1;
+                MutexGuard::unlocked(&mut state, std::thread::yield_now);
             } else {
                 self.job_queued.wait(&mut state);
             }
@@ -73,6 +84,12 @@ impl WorkQueue {
         WorkQueue { thread_name, threads_max, shared: Arc::default() }
     }
 
+    /// Returns a queue with one thread, for jobs that usually take about a microsecond.
+    pub(super) fn for_short_jobs(thread_name: &'static str) -> WorkQueue {
+        let shared = Arc::new(Shared { has_short_jobs: true, ..Shared::default() });
+        WorkQueue { thread_name, threads_max: 1, shared }
+    }
+
     /// Queues `work`. Must not be called in a forked child.
     pub(crate) fn submit<T: Send + 'static>(
         &self,
@@ -88,6 +105,7 @@ impl WorkQueue {
         let mut state = self.shared.state.lock();
         let id = state.next_id;
         state.next_id += 1;
+        let is_next = self.shared.has_short_jobs && state.queued.is_empty();
         if !state.is_closed && self.ensure_thread(&mut state, pool) {
             state.queued.insert(id, job);
             drop(state);
@@ -96,7 +114,8 @@ impl WorkQueue {
             drop(state);
             job(&|| {});
         }
-        Task { receiver, queue: Some(ProcessLocal::new(Arc::clone(&self.shared))), id }
+        let queue = Some(ProcessLocal::new(Arc::clone(&self.shared)));
+        Task { receiver, queue, id, eager_poll_count: if is_next { EAGER_POLL_COUNT } else { 0 } }
     }
 
     /// Starts a thread for a new job if all are taken. Returns false if the queue has no thread.
@@ -136,12 +155,20 @@ pub(crate) struct Task<T> {
     /// `None` once the output has been returned.
     queue: Option<ProcessLocal<Arc<Shared>>>,
     id: u64,
+    /// The number of polls for which the future still wakes itself.
+    eager_poll_count: u32,
 }
 
 impl<T> Task<T> {
     /// Returns the job's output, once. Fails in a forked child.
     pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Result<T>> {
-        let output = ready!(self.receiver.poll(waker))?;
+        let is_eager = self.eager_poll_count > 0;
+        let output = self.receiver.poll(if is_eager { Waker::noop() } else { waker });
+        if is_eager && output.is_pending() {
+            self.eager_poll_count -= 1;
+            waker.wake_by_ref();
+        }
+        let output = ready!(output)?;
         self.queue = None;
         Poll::Ready(Ok(output.unwrap_or_else(|panic| resume_unwind(panic))))
     }
