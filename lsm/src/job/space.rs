@@ -195,8 +195,8 @@ pub struct Room {
     pub safe_bytes: u64,
     /// A larger step cannot run.
     pub max_bytes: u64,
-    /// A trivial move frees nothing, so it may add only this much to the manifest.
-    pub move_bytes: u64,
+    /// A compaction that frees nothing may add only this much to the manifest.
+    pub edit_bytes: u64,
     /// If false, sizes assume that a compaction drops no entry.
     pub trusts_estimates: bool,
     /// The largest size of a new table or blob file.
@@ -209,7 +209,7 @@ impl Room {
         preferred_bytes: u64::MAX,
         safe_bytes: u64::MAX,
         max_bytes: u64::MAX,
-        move_bytes: u64::MAX,
+        edit_bytes: u64::MAX,
         trusts_estimates: true,
         step_bytes: u64::MAX,
     };

@@ -67,6 +67,7 @@ pub struct VersionSet {
     /// The last edit of the manifest from which the set was recovered.
     recovered_position: Option<ManifestPosition>,
     writer: Option<ManifestWriter>,
+    /// The size of the snapshot that starts the manifest, less the discarded range tombstones.
     snapshot_bytes: u64,
     manifest_path: PathBuf,
 }
@@ -263,9 +264,14 @@ impl VersionSet {
     /// them if recovery restored it. The next edit is the earliest that can install such a
     /// compaction's output.
     pub fn prune_range_tombstones(&mut self, snapshots: &[SequenceNumber]) {
+        let old_count = self.discarded_tombstones.len();
         for keyspace in self.keyspaces.iter_mut() {
             keyspace.prune_range_tombstones(snapshots, &mut self.discarded_tombstones);
         }
+        // A rewrite is then due earlier, and may take less space than the record of the discards.
+        let discarded = self.discarded_tombstones[old_count..].iter();
+        let bytes: usize = discarded.map(|(_, it)| it.start.len() + it.end.len()).sum();
+        self.snapshot_bytes = self.snapshot_bytes.saturating_sub(bytes as u64);
         self.charge_range_tombstones();
     }
 

@@ -22,6 +22,8 @@ use treering_lsm::{Clock, Db, Environment, Error, ManualClock, Options, Stats};
 
 /// With 7 levels and a fanout of 4, an entry is rewritten about 30 times.
 const WRITE_FACTOR_MAX: u64 = 40;
+/// Less data counts as this much, because it can grow under other options.
+const DATA_BYTES_MIN: u64 = 256 << 10;
 /// Moves and drops write no tables, so the steps are bounded too.
 const STEP_COUNT_MAX: u64 = 100_000;
 /// The time for which the database idles. It covers the TTLs of all suites.
@@ -37,6 +39,8 @@ const LEVEL0_FILE_COUNT_MAX: u64 = 32;
 const FILE_BYTES_MIN: u64 = 2 << 10;
 /// The files other than tables and blob files may take this much more than `Stats` counts.
 const UNCOUNTED_BYTES_MAX: u64 = 64 << 10;
+/// A delete needs 3 times its size in its share of the reserve, which is at least 64 KiB.
+const DELETED_KEY_BYTES_MAX: usize = 16 << 10;
 /// Each file may take this much memory beyond the limit, and 2 copies of its first and last key.
 /// See `Options::memory_limit`.
 const FILE_METADATA_BYTES: usize = 1 << 10;
@@ -84,7 +88,8 @@ pub fn check_settling(
                 |failure| format!("after {stage}: {failure}\n{}", describe(&db, &disk));
             settle(&db, &clock, counters).map_err(with_context)?;
             check_resources(&db, &disk, shape.key_bytes).map_err(with_context)?;
-            db.delete(b"absent").map_err(|error| with_context(format!("delete: {error}")))?;
+            db.delete(&vec![b'x'; shape.key_bytes.min(DELETED_KEY_BYTES_MAX)])
+                .map_err(|error| with_context(format!("delete: {error}")))?;
         }
         shape.check(&db, &written)
     };
@@ -99,15 +104,8 @@ fn describe(db: &Db, disk: &SimDisk) -> String {
         *kind = (kind.0 + 1, kind.1 + bytes);
     }
     let (free_bytes, stats) = (disk.free_bytes(Path::new(DIRECTORY)).ok(), db.stats().to_string());
-    let stats = stats.lines().take(24).collect::<Vec<_>>().join(
-        "
-",
-    );
-    format!(
-        "files and bytes {kinds:?}, {free_bytes:?} free, {:?}
-{stats}",
-        db.health()
-    )
+    let stats = stats.lines().take(24).collect::<Vec<_>>().join("\n");
+    format!("files and bytes {kinds:?}, {free_bytes:?} free, {:?}\n{stats}", db.health())
 }
 
 fn file_sizes(disk: &SimDisk) -> io::Result<Vec<(String, u64)>> {
@@ -123,8 +121,9 @@ fn file_sizes(disk: &SimDisk) -> io::Result<Vec<(String, u64)>> {
 fn settle(db: &Db, clock: &ManualClock, counters: &mut Counters) -> Result<(), TestFailure> {
     let written_bytes = |stats: &Stats| stats.compaction_write_bytes + stats.flush_bytes;
     let before = db.stats();
-    // Data that is compressed now may be written uncompressed.
-    let data_bytes = before.disk_bytes.max(before.user_bytes_written) + before.memtable_bytes;
+    let levels = before.keyspaces.iter().flat_map(|keyspace| &keyspace.levels);
+    let table_bytes: u64 = levels.map(|level| level.bytes).sum();
+    let data_bytes = (table_bytes + before.memtable_bytes).max(DATA_BYTES_MIN);
     let mut step_count = 0;
     for period in 0..=IDLE_PERIOD_COUNT {
         clock.sleep(IDLE_PERIOD);
@@ -150,7 +149,7 @@ fn settle(db: &Db, clock: &ManualClock, counters: &mut Counters) -> Result<(), T
         }
     }
     let bytes = written_bytes(&db.stats()) - written_bytes(&before);
-    counters.record_max("max_settling_percent", bytes * 100 / data_bytes.max(1));
+    counters.record_max("max_settling_percent", bytes * 100 / data_bytes);
     Ok(())
 }
 

@@ -11,6 +11,8 @@ use treering_lsm::{Db, Error, Keyspace, KeyspaceOptions, Options, ReadOptions};
 
 /// The most writes of one load.
 const WRITE_COUNT_MAX: u64 = 20_000;
+/// A load of long keys with a shared prefix is this many times larger.
+const LONG_KEY_FACTOR: u64 = 12;
 
 /// The choices of one load.
 #[derive(Clone, Debug)]
@@ -42,11 +44,20 @@ impl Shape {
         let key_bytes =
             random.weighted(&[(8, 4), (24, 2), (200, 2), (2_048, 2), (KEY_BYTES_MAX, 2)]);
         let value_bytes = *random.pick(&[0, 20, 300, 1_000, 1_000, 10_000]);
+        let has_shared_prefix = random.one_in(2);
+        // Tables store little of a shared prefix, except in their indexes.
+        let fills_indexes = has_shared_prefix && key_bytes >= 2_048;
+        let bytes = if fills_indexes { LONG_KEY_FACTOR * bytes } else { bytes };
         let write_count = (bytes / (key_bytes + value_bytes) as u64).clamp(50, WRITE_COUNT_MAX);
-        let keyspace_options = match random.one_in(2) {
-            true => KeyspaceOptions::default(),
-            false => BlobOptions::random_or_off(random).with(random_keyspace_options(random)),
-        };
+        let mut keyspace_options = KeyspaceOptions::default();
+        match random.below(4) {
+            0 => {}
+            1 => keyspace_options.blob_min_bytes = None,
+            _ => {
+                keyspace_options =
+                    BlobOptions::random_or_off(random).with(random_keyspace_options(random))
+            }
+        }
         Shape {
             keyspace_count: random.weighted(&[
                 (1, 24),
@@ -57,7 +68,7 @@ impl Shape {
                 (2_000, 1),
             ]),
             key_bytes,
-            has_shared_prefix: random.one_in(2),
+            has_shared_prefix,
             is_ascending: random.one_in(3),
             value_bytes,
             is_compressible: random.one_in(3),

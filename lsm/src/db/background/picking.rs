@@ -117,8 +117,8 @@ impl DbInner {
             preferred_bytes,
             safe_bytes,
             max_bytes,
-            // The manifest must keep the room to be rewritten.
-            move_bytes: safe_bytes.saturating_sub(space.usage.manifest_bytes),
+            // The manifest must keep the room for its rewrite, which repeats the edit.
+            edit_bytes: safe_bytes.saturating_sub(space.usage.manifest_bytes) / 2,
             trusts_estimates: !has_overflowed,
             step_bytes: space.step_bytes,
         }

@@ -31,7 +31,7 @@ pub(crate) use change_log::{
     ChangeBuffer, ChangeFileInfo, ChangeLog, ChangeLookup, scan_change_files,
 };
 pub(crate) use expiry_state::ExpiryState;
-pub(crate) use failed_attempts::{Conditions, FailedAttempts};
+pub(crate) use failed_attempts::Conditions;
 pub(crate) use health::Health;
 pub(crate) use inner::{CommitState, DbInner};
 pub(crate) use resources::Resources;

@@ -13,11 +13,11 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
-use crate::db::write::commit::Record;
+use crate::db::write::record::{Record, WriteClass};
 use crate::db::write::target_wait::{JOB_WAIT, TargetPermit};
 use crate::format::batch::{BatchReader, Operation};
 use crate::job::new_tables::{KEY_COPIES, TABLE_OVERHEAD_BYTES_MAX, TableCounts};
-use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
+use crate::job::space::Assessment;
 use crate::version::garbage::DataSize;
 use std::time::Duration;
 
@@ -37,31 +37,6 @@ const RETRY_COUNT: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of flushes that a write may start while it waits, unless it is a small delete.
 const FLUSH_COUNT_MAX: u32 = 3;
-
-/// Decides whether a write may use the reserve.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum WriteClass {
-    /// The write adds data, and needs headroom.
-    Ordinary,
-    /// The caller has marked the write. Such writes may take 1/8 of the reserve.
-    Marked,
-    /// The write only deletes. It may proceed while at most 1/4 of the reserve is taken.
-    Delete,
-    /// A single range delete. It waits like other deletes. If nothing can be freed, such writes may
-    /// take another 1/16 of the reserve.
-    RangeDelete,
-}
-
-impl WriteClass {
-    /// Returns the part of a reserve of `reserve_bytes` that writes of this class share.
-    fn share_bytes(self, reserve_bytes: u64) -> u64 {
-        match self {
-            WriteClass::Ordinary => 0,
-            WriteClass::Marked => reserve_bytes / MARKED_SHARE_DIVISOR,
-            WriteClass::Delete | WriteClass::RangeDelete => reserve_bytes / DELETE_SHARE_DIVISOR,
-        }
-    }
-}
 
 /// Counts a delete as waiting for space until it is dropped.
 struct WaitingDelete<'a>(&'a SpaceAccounts);
@@ -193,11 +168,12 @@ impl DbInner {
         &self,
         commit: &CommitState,
         space: &Assessment,
-        Record { parts, count, cost, .. }: Record<'_>,
+        Record { parts, count, cost, class }: Record<'_>,
         bytes: u64,
     ) -> u64 {
         let bytes_max = u64::from(count) * TABLE_OVERHEAD_BYTES_MAX + (COPIES + KEY_COPIES) * bytes;
-        if !space.capacity.is_below(bytes_max) {
+        // The reserve covers the table of one delete. The next write counts it.
+        if !space.capacity.is_below(bytes_max) || class == WriteClass::Delete && count == 1 {
             return 0;
         }
         let (encoded, read_state) = (parts.concat(), self.current.state());

@@ -25,8 +25,8 @@ use crate::base::sync::MutexGuard;
 use crate::db::install::{apply_batch, apply_entry, batch_cost};
 use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
-use crate::db::write::admission::WriteClass;
 use crate::db::write::large_batch::is_large_batch;
+use crate::db::write::record::{Record, WriteClass};
 use crate::file::wal::Lsn;
 use crate::format::batch::{BatchBuilder, BatchReader, BatchSummary, OperationHeader};
 use crate::mem::generation::Generation;
@@ -34,17 +34,6 @@ use crate::mem::memtable::Memtable;
 
 /// The space that point deletes leave to range deletes while a recovery is deferred.
 const RANGE_DELETE_BYTES: usize = 4 << 10;
-
-/// The operations of one commit.
-#[derive(Clone, Copy)]
-pub(super) struct Record<'a> {
-    /// The WAL record is their concatenation.
-    pub(super) parts: &'a [&'a [u8]],
-    pub(super) count: u32,
-    /// The memtable space that the operations need.
-    pub(super) cost: usize,
-    pub(super) class: WriteClass,
-}
 
 /// Returns the class of a batch. `class` applies if the batch adds data.
 #[inline]

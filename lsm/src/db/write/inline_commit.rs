@@ -13,10 +13,10 @@ use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::install::{apply_batch, batch_cost};
 use crate::db::state::{CommitState, DbInner};
-use crate::db::write::admission::WriteClass;
-use crate::db::write::commit::{Record, batch_class};
+use crate::db::write::commit::batch_class;
 use crate::db::write::large_batch::is_large_batch;
 use crate::db::write::merge_chains::is_sampled;
+use crate::db::write::record::{Record, WriteClass};
 use crate::format::batch::BatchBuilder;
 use crate::mem::generation::Generation;
 

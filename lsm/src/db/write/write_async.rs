@@ -20,12 +20,12 @@
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, Kind};
 use crate::base::options::Durability;
-use crate::base::yielding::must_yield;
+use crate::base::yielding::add_work;
 use crate::db::observability::TimedOperation;
 use crate::db::state::DbInner;
 use crate::db::workers::Task;
-use crate::db::write::admission::WriteClass;
 use crate::db::write::inline_commit::is_inline_write;
+use crate::db::write::record::WriteClass;
 use crate::format::batch::{BatchBuilder, OPERATION_HEADER_BYTES_MAX};
 use crate::mem::budget::MemoryCategory;
 use std::sync::Arc;
@@ -132,12 +132,10 @@ impl DbInner {
         let start = self.start_timer();
         let try_commit = || self.try_commit(operations, class, check);
         let result = self.workers.writes.run_if_idle(try_commit).flatten()?;
+        add_work(count - 1, bytes);
         let delay = result.as_ref().ok().and_then(|()| self.write_delay(bytes));
         Some(match delay {
-            None => match self.finish_write(result, durability, start) {
-                WriteProgress::Done(Ok(())) if must_yield(count, bytes) => WriteProgress::Yielding,
-                progress => progress,
-            },
+            None => self.finish_write(result, durability, start),
             Some(delay) => self.submit_write(durability, start, move |db| {
                 db.sleep_throttled(delay);
                 Ok(())

@@ -26,13 +26,19 @@ impl Picker<'_> {
     pub(super) fn fits(&self, plan: &CompactionPlan) -> bool {
         self.output_bytes(plan) <= self.context.room.preferred_bytes
             && plan.output_bytes(true) <= self.context.room.safe_bytes
+            && self.spares_manifest(plan)
+    }
+
+    /// Returns false if `plan` would take the room for a rewrite of the manifest, to no benefit.
+    fn spares_manifest(&self, plan: &CompactionPlan) -> bool {
+        plan.edit_bytes() <= self.context.room.edit_bytes || !plan.frees_nothing()
     }
 
     /// Returns `plan` if it fits, or else its first step. Returns `None` if there is no room for
     /// that either.
     pub(super) fn fit(&self, plan: CompactionPlan) -> Option<CompactionPlan> {
         if plan.action == CompactionAction::TrivialMove {
-            return (plan.edit_bytes() <= self.context.room.move_bytes).then_some(plan);
+            return Some(plan).filter(|plan| self.spares_manifest(plan));
         }
         if self.fits(&plan) {
             return Some(plan);
@@ -42,6 +48,7 @@ impl Picker<'_> {
         let is_possible = |plan: &CompactionPlan| {
             self.output_bytes(plan)
                 <= if plan.is_growing() { safe_bytes.min(max_bytes) } else { max_bytes }
+                && self.spares_manifest(plan)
         };
         self.first_step(&plan).filter(is_possible).or(Some(plan).filter(is_possible))
     }

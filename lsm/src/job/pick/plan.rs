@@ -101,12 +101,31 @@ impl CompactionPlan {
     }
 
     /// Estimates the whole blocks that the first and last keys of the outputs add to the manifest
-    /// and its mirror.
+    /// and its mirror. The reserve covers smaller edits until the manifest is rewritten.
     pub(crate) fn edit_bytes(&self) -> u64 {
         let infos = self.inputs.iter().map(|(_, table)| table.info());
         let key_bytes: usize = infos.map(|info| info.smallest.len() + info.largest.len()).sum();
-        let copy_count = if self.action == CompactionAction::Drop { 0 } else { 2 };
-        key_bytes as u64 / DISK_BLOCK_BYTES * DISK_BLOCK_BYTES * copy_count
+        let bytes = key_bytes as u64 / (self.inputs.len() as u64).max(1) * self.output_count();
+        2 * (bytes - bytes % DISK_BLOCK_BYTES)
+    }
+
+    /// Returns true if the compaction is expected to leave as many tables, and to free far less
+    /// than it adds to the manifest.
+    pub(crate) fn frees_nothing(&self) -> bool {
+        self.output_count() >= self.inputs.len() as u64
+            && self.output_bytes(true) - self.output_bytes(false) <= self.edit_bytes() / 4
+    }
+
+    /// Estimates the number of output tables.
+    fn output_count(&self) -> u64 {
+        let entry_count: u64 = self.inputs.iter().map(|(_, it)| it.info().entry_count).sum();
+        match self.action {
+            CompactionAction::Merge => {
+                entry_count.min(1 + self.output_bytes(true) / self.options.table_bytes)
+            }
+            CompactionAction::TrivialMove => self.inputs.len() as u64,
+            CompactionAction::Drop => 0,
+        }
     }
 
     /// Returns the size of `table` and of those of its values that are relocated.
@@ -122,7 +141,15 @@ impl CompactionPlan {
     pub(crate) fn steady_bytes(&self) -> u64 {
         let bytes: u64 = self.inputs.iter().map(|(_, table)| self.rewritten_bytes(table)).sum();
         let table_count = self.inputs.len() as u64 + self.split_count();
-        bytes + bytes / 64 + table_count * TABLE_OVERHEAD_BYTES_MAX
+        // An output may also end wherever a table of the next level does.
+        let next_level = self.version.levels().get(self.output_level + 1).zip(self.key_range());
+        let boundary_count = next_level.map_or(0, |(level, (smallest, largest))| {
+            level.overlapping_tables(smallest, largest).count() as u64
+        });
+        bytes
+            + bytes / 64
+            + table_count * TABLE_OVERHEAD_BYTES_MAX
+            + boundary_count * DISK_BLOCK_BYTES
     }
 
     /// Returns true if an earlier compaction of an input has outgrown its space.

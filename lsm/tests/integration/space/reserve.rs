@@ -4,8 +4,8 @@ use super::full_disk::{assert_accepts_writes, fill_up, scattered};
 use crate::fixture::{Fixture, MIB, key, value};
 use std::path::Path;
 use std::sync::Arc;
-use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
+use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{Error, IngestOptions, Options, SstFileWriter, WriteBatch, WriteOptions};
 
 fn open_on_disk_of(capacity_bytes: u64, options: &Options) -> Fixture {
@@ -259,4 +259,48 @@ fn the_change_files_of_deletes_cannot_exhaust_the_reserve() {
     let error = (0..MIB / 200).find_map(|number| fixture.db.delete(&value(number, 200)).err());
     assert!(matches!(error, Some(Error::NoSpace { .. })), "{error:?}");
     assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+}
+
+#[test]
+fn long_keys_in_the_manifest_cannot_exhaust_the_reserve() {
+    let mut options = Options::default();
+    // Each table then moves through several levels.
+    options.default_keyspace.table_bytes = 16 << 10;
+    options.default_keyspace.level_base_bytes = 16 << 10;
+    options.default_keyspace.level_fanout = 2;
+    options.default_keyspace.level0_tables = 1;
+    for capacity_mib in [2, 3, 5, 16] {
+        let fixture = open_on_disk_of(capacity_mib * MIB, &options);
+        let long_key = |number| [&key(number)[..], &value(number, 60 << 10)].concat();
+        let count = (0..).take_while(|&it| fixture.db.put(&long_key(it), b"").is_ok()).count();
+        fixture.run_jobs();
+        assert!(count > 0 && fixture.disk.fault_count() == 0, "{}", fixture.db.stats());
+        if capacity_mib == 16 {
+            fill_up(&fixture.db.create_keyspace("filler", Default::default()).unwrap(), 500);
+            fixture.db.delete(&long_key(0)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn applied_range_deletes_leave_the_manifest() {
+    let fixture = open_on_disk_of(4 * MIB, &Options::default());
+    let long_key = |number| [&key(number)[..], &[b'k'; 500]].concat();
+    (0..400).for_each(|number| fixture.db.put(&long_key(number), b"").unwrap());
+    fixture.db.flush().unwrap();
+    let snapshot = fixture.db.snapshot();
+    for number in (0..400).step_by(2) {
+        fixture.db.delete_range(long_key(number)..long_key(number + 1)).unwrap();
+    }
+    fixture.db.flush().unwrap();
+    let manifest_bytes = || {
+        let names = fixture.disk.list(Path::new("/db")).unwrap().into_iter();
+        let paths =
+            names.filter(|it| it.starts_with("MANIFEST")).map(|it| Path::new("/db").join(it));
+        paths.map(|it| fixture.disk.open(&it, OpenMode::READ).unwrap().size().unwrap()).sum::<u64>()
+    };
+    assert!(manifest_bytes() > 200_000);
+    drop(snapshot);
+    fixture.db.compact().unwrap();
+    assert!(manifest_bytes() < 20_000, "{} bytes", manifest_bytes());
 }
