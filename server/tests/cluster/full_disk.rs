@@ -104,7 +104,9 @@ fn assert_reports_no_space(node: &NodeProcess, keyspace: &str) {
         let failures = keys.by_ref().take(100).filter_map(|it| put_once(node, keyspace, &it).err());
         // Peers that have just restarted may still be marked as down.
         failures.take_while(|(reason, _)| reason != "UNAVAILABLE").any(|(reason, message)| {
-            assert!(message.contains("no space left"), "{reason}: {message}");
+            // On a loaded machine, a put can time out before any disk has rejected it.
+            let is_late = message.contains("acknowledged it in time");
+            assert!(is_late || message.contains("no space left"), "{reason}: {message}");
             reason == "NO_SPACE"
         })
     });

@@ -519,6 +519,7 @@ fn tables_of_a_dropped_keyspace_are_excluded() {
     // that the manifest lacks, so that repair treats the manifest as incomplete.
     write_table_in(&fixture, 90_000, (id, 5), &[(b"a", 1, "never there")]);
     write_table_in(&fixture, 90_001, (0, 0), &[(b"new", 1 << 40, "there")]);
+    manifest_without_mirror(&fixture);
     fs::remove_file(fixture.path().join("CURRENT")).unwrap();
     repair(&fixture);
     let db = Db::open(fixture.path(), options()).unwrap();
@@ -532,6 +533,7 @@ fn a_large_keyspace_id_does_not_create_the_ids_below_it() {
     let fixture = Fixture::with_data(15);
     let count = fixture.open().keyspace_names().len();
     write_table_in(&fixture, 90_000, (4_000_000_000, 0), &[(b"a", 1 << 40, "found")]);
+    manifest_without_mirror(&fixture);
     fs::remove_file(fixture.path().join("CURRENT")).unwrap();
     repair(&fixture);
     let db = Db::open(fixture.path(), options()).unwrap();
