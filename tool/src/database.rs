@@ -143,11 +143,11 @@ impl Database {
     pub(crate) fn salvage_table(
         &self,
         info: &TableInfo,
-        mut visit: impl FnMut(&[u8], Tag, &[u8]) -> Result<()>,
+        visit: impl FnMut(&[u8], Tag, &[u8]) -> Result<()>,
     ) -> Result<Salvage> {
         let blocks = self.open_table_with_info(info).map_or(Vec::new(), |it| it.known_blocks());
         let path = name::table(&self.path, FileNumber(info.table_id));
-        salvage(&self.disk, &path, info, &blocks, &mut visit)
+        salvage(&self.disk, &path, info, &blocks, visit)
     }
 
     /// Like [`Database::salvage_table`], but fails unless the table has `entry_count` readable

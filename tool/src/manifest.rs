@@ -57,7 +57,7 @@ impl Manifest {
     }
 
     fn read_by(
-        walk: fn(&Arc<dyn Disk>, &Path, FileNumber, u64) -> Result<WalkResult, Error>,
+        walk: impl Fn(&Arc<dyn Disk>, &Path, FileNumber, u64) -> Result<WalkResult, Error>,
         database: &Database,
         number: FileNumber,
         current: Option<(FileNumber, u64)>,

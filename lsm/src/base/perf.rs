@@ -57,11 +57,14 @@ pub struct PerfContext {
     pub conflict_check_steps: u64,
 }
 
+/// The counters of a thread, and the clock that times its work.
+type Counting = (PerfContext, Arc<dyn Clock>);
+
 thread_local! {
     static IS_MEASURED: Cell<bool> = const { Cell::new(false) };
     /// It is `None` outside of `measure`, so it needs no destructor, and stays usable in those of
     /// other variables.
-    static MEASUREMENT: RefCell<ManuallyDrop<Option<(PerfContext, Arc<dyn Clock>)>>> =
+    static MEASUREMENT: RefCell<ManuallyDrop<Option<Counting>>> =
         const { RefCell::new(ManuallyDrop::new(None)) };
 }
 

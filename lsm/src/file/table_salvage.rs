@@ -52,7 +52,7 @@ pub fn salvage(
     path: &Path,
     info: &TableInfo,
     known_blocks: &[BlockHandle],
-    visit: &mut dyn FnMut(&[u8], Tag, &[u8]) -> Result<()>,
+    mut visit: impl FnMut(&[u8], Tag, &[u8]) -> Result<()>,
 ) -> Result<Salvage> {
     let file = disk.open(path, OpenMode::READ).context("open", path)?;
     let end = info.tail_offset.min(file.size().context("stat", path)?);

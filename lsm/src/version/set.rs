@@ -1,4 +1,4 @@
-//! The version set: all keyspaces, their current [`Version`]s, and the manifest that makes each
+//! The version set: all keyspaces, their current versions, and the manifest that makes each
 //! change to them durable.
 //!
 //! Guarantees:

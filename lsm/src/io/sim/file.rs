@@ -168,7 +168,7 @@ impl File for SimFile {
     }
 
     fn identity(&self) -> Option<(u64, u64)> {
-        Some((0, self.id as u64))
+        Some((0, self.id))
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {
