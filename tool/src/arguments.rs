@@ -47,7 +47,7 @@ pub(crate) enum Command {
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Rebuild a lost or corrupt CURRENT and manifest from the tables and the WAL
+    /// Make a corrupt database usable again, with all entries that are still readable
     ///
     /// No data is deleted. The old CURRENT and manifests, corrupt tables and other unusable files
     /// are moved to a new lost-N directory inside the database. The readable part of a corrupt

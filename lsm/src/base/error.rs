@@ -44,10 +44,11 @@ pub enum Error {
         /// The underlying error.
         source: Arc<io::Error>,
     },
-    /// Data on disk is corrupt. Restore the file from a checkpoint or a replica.
+    /// Data on disk is corrupt. Restore it from a backup or a replica, or run `treering-tool
+    /// repair`.
     #[error(
-        "corrupt data in {} at offset {offset}: {detail}; restore this file from a checkpoint or \
-         replica", path.display())]
+        "corrupt data in {} at offset {offset}: {detail}; restore it from a backup or a replica, \
+         or run `treering-tool repair` on an embedded database", path.display())]
     Corruption {
         /// The corrupt file.
         path: PathBuf,
@@ -101,8 +102,8 @@ pub enum Error {
     /// keyspaces still work, and the database accepts other writes again automatically once space
     /// is available.
     #[error(
-        "no space left on device for {}, or the disk quota is reached; delete data or free some \
-         disk space, and writes will resume automatically; a large batch may need to be split",
+        "no space left on device for {}, or the disk quota is reached; writes resume once you \
+         free disk space, delete key ranges or drop keyspaces; a large batch may need to be split",
         path.display())]
     NoSpace {
         /// The file that could not be created or extended, or the database directory.

@@ -12,13 +12,15 @@
 use crate::base::cache_only::check_may_read;
 use crate::base::disk_blocks::allocated_blob_bytes;
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::file::blob::{self, BlobReader};
+use crate::file::damaged::read_sectors;
 use crate::file::name;
-use crate::format::blob::{BlobPointer, HEADER_BYTES};
-use crate::io::Disk;
+use crate::format::blob::{BlobPointer, HEADER_BYTES, header_version};
+use crate::io::{Disk, OpenMode};
 use crate::mem::budget::{Charge, MemoryCategory};
 use crate::version::table::{ObsoleteFile, Table, TableContext};
 use std::collections::BTreeMap;
@@ -68,6 +70,16 @@ impl BlobFile {
     /// Returns the reader if the file was found to be corrupt.
     pub(crate) fn reader_if_corrupt(&self) -> Option<&Arc<BlobReader>> {
         self.reader.get().filter(|reader| reader.is_corrupt())
+    }
+
+    /// Returns true if the file has an older format than `version`. Reads its header, and returns
+    /// false if that fails: reads and checks report such a file.
+    pub(crate) fn is_older_than(&self, version: FormatVersion) -> bool {
+        let path = name::blob(&self.context.directory, self.number);
+        let Ok(file) = self.context.disk.open(&path, OpenMode::READ) else { return false };
+        let header = read_sectors(&*file, 0..HEADER_BYTES as u64);
+        let found = header.first_chunk().and_then(|it| header_version(self.number.0, it));
+        found.is_some_and(|found| found < version.number())
     }
 
     /// Reads the whole file and verifies its checksums and its size.

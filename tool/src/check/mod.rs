@@ -5,7 +5,7 @@
 mod blob_files;
 
 use crate::blobs::referenced_files;
-use crate::database::{Database, DirectoryEntry};
+use crate::database::{Database, DirectoryEntry, file_name};
 use crate::error::{CommandResult, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
@@ -18,13 +18,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
-use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
+use treering_lsm::file::manifest::walk;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::{self, RecordOrder, Recovered};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::io::Disk;
+use treering_lsm::{Error, FormatVersion};
+
+const UNCHECKED_ADVICE: &str = "`treering-tool repair --dry-run` reads all files";
 
 /// The results of a check.
 #[derive(Debug, Default)]
@@ -34,6 +37,8 @@ pub(crate) struct Findings {
     /// Descriptions of the files that are not part of the database: obsolete files, which the next
     /// open deletes, and unrecognized files.
     pub(crate) orphans: Vec<String>,
+    /// Lost redundancy, and the checks that corruption has prevented.
+    warnings: Vec<String>,
     table_count: u64,
     entry_count: u64,
     table_bytes: u64,
@@ -65,12 +70,16 @@ pub(crate) fn run(
             "log_torn_tail": findings.wal.torn_tail,
             "damage": findings.errors.iter().map(report::error_json).collect::<Vec<_>>(),
             "strays": findings.orphans,
+            "warnings": findings.warnings,
         });
         writeln!(out, "{document}")?;
         return Ok(Verdict::intact_if(is_intact));
     }
     for error in &findings.errors {
         writeln!(out, "corrupt: {}", report::error_line(error))?;
+    }
+    for warning in &findings.warnings {
+        writeln!(out, "warning: {warning}")?;
     }
     for orphan in &findings.orphans {
         writeln!(out, "orphaned file: {orphan}")?;
@@ -79,7 +88,7 @@ pub(crate) fn run(
     writeln!(
         out,
         "{}, {}, {} in tables; {} in the WAL{torn_tail_text}",
-        format_count(findings.table_count, "table"),
+        format_count(findings.table_count, if is_intact { "table" } else { "intact table" }),
         format_count(findings.entry_count, "entry"),
         format_bytes(findings.table_bytes),
         format_count(findings.wal.records, "record"),
@@ -88,7 +97,7 @@ pub(crate) fn run(
     if files + values > 0 {
         writeln!(
             out,
-            "{}, {}; {} that the tables point to",
+            "{}, {}; {} that the intact tables point to",
             format_count(files, "intact blob file"),
             format_bytes(bytes),
             format_count(values, "readable value"),
@@ -129,20 +138,10 @@ fn check_files(database: &Database) -> CommandResult<Findings> {
              `treering-tool repair` to restore it and start over";
         findings.errors.push(Error::corruption(&lost_directory, 0, detail));
     }
-    let manifest = match Manifest::read_current(database) {
-        Ok(manifest) => manifest,
-        Err(Error::NotADatabase { detail, .. }) => {
-            let path = database.path.join(name::CURRENT);
-            findings.errors.push(Error::corruption(&path, 0, detail));
-            return Ok(findings);
-        }
-        Err(error @ Error::Corruption { .. }) => {
-            findings.errors.push(error);
-            return Ok(findings);
-        }
-        Err(error) => return Err(error.into()),
+    let Some(manifest) = check_manifest(database, &mut findings)? else {
+        findings.warnings.push(format!("no other file was checked; {UNCHECKED_ADVICE}"));
+        return Ok(findings);
     };
-    findings.errors.extend(manifest.contents.corruption.clone());
     check_levels(database, &manifest, &mut findings);
     let intact_tables = check_tables(database, &manifest, &mut findings);
     findings.blobs =
@@ -159,6 +158,40 @@ fn check_files(database: &Database) -> CommandResult<Findings> {
     findings.orphans =
         entries.iter().filter_map(|entry| describe_orphan(entry, &manifest, &blob_files)).collect();
     Ok(findings)
+}
+
+/// Checks `CURRENT`, the manifest and its mirror. Returns the manifest if any of it is readable.
+fn check_manifest(database: &Database, findings: &mut Findings) -> CommandResult<Option<Manifest>> {
+    let manifest = match Manifest::read_current(database) {
+        Ok(manifest) => manifest,
+        Err(Error::NotADatabase { detail, .. }) => {
+            let path = database.path.join(name::CURRENT);
+            findings.errors.push(Error::corruption(&path, 0, detail));
+            return Ok(None);
+        }
+        Err(error @ Error::Corruption { .. }) => {
+            findings.errors.push(error);
+            return Ok(None);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if let Some(error) = &manifest.contents.corruption {
+        findings.errors.push(error.clone());
+        findings.warnings.push(format!(
+            "the files that the rest of the manifest lists were not checked; {UNCHECKED_ADVICE}"
+        ));
+    } else if manifest.contents.format_version >= FormatVersion::V4.number() {
+        // A power failure can leave the mirror incomplete, so this is not an error.
+        let path = name::mirror(&database.path, manifest.number);
+        let mirror = walk::walk_file(&database.disk, &path, manifest.number, 0);
+        if !mirror.is_ok_and(|it| it.corruption.is_none() && it.end == manifest.contents.end) {
+            findings.warnings.push(format!(
+                "{} is not a complete copy of the manifest; the next open replaces it",
+                file_name(&path)
+            ));
+        }
+    }
+    Ok(Some(manifest))
 }
 
 /// Checks the manifest for overlapping tables, duplicate tables and out-of-range sequence numbers.
@@ -303,6 +336,9 @@ fn describe_orphan(
         }
         Some(FileKind::Temporary) => {
             Some(format!("{name} (incomplete temporary file; the next open deletes it)"))
+        }
+        None if name.starts_with("lost-") => {
+            Some(format!("{name} (the files that a repair has removed; ignored)"))
         }
         None => Some(format!("{name} (not a database file; ignored)")),
         Some(_) => None,

@@ -237,6 +237,14 @@ impl Inventory {
             Err(error) => return Err(error),
         };
         let is_current = manifest.durable_bytes.is_some();
+        let is_intact = |it: &Manifest| it.contents.corruption.is_none();
+        if is_current
+            && is_intact(&manifest)
+            && !Manifest::read(database, number, current).is_ok_and(|it| is_intact(&it))
+        {
+            self.notes
+                .push("the manifest is corrupt or missing; its mirror completes it".to_owned());
+        }
         self.manifest_versions.push((is_current, number, manifest.contents.format_version));
         if let Some(corruption) = &manifest.contents.corruption {
             self.notes.push(report::error_line(corruption));

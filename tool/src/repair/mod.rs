@@ -304,7 +304,10 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
         for (tables, verb) in [(&edit.added_tables, ""), (&plan.placement.rewrites, "rewrite of ")]
         {
             for (_, level, info) in tables.iter().filter(|table| table.0 == record.id) {
-                writeln!(out, "  L{level} {verb}{}", report::table_line(info))?;
+                let remainder = plan.salvaged_counts.get(&info.table_id);
+                let remainder = remainder.map(|count| format!("; {count} of its entries remain"));
+                let line = report::table_line(info) + &remainder.unwrap_or_default();
+                writeln!(out, "  L{level} {verb}{line}")?;
             }
         }
         for merge in plan.placement.merges.iter().filter(|merge| merge.keyspace == record.id) {

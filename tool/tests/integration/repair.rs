@@ -750,9 +750,25 @@ fn the_mirror_replaces_a_corrupt_or_missing_manifest() {
         }
         let stdout = repair(&fixture);
         assert!(!stdout.contains("range deletes"), "{stdout}");
+        assert!(stdout.contains("its mirror completes it"), "{stdout}");
         assert!(fixture.contents() == fixture.model);
         assert_eq!(fixture.open().keyspace_names(), names);
     }
+}
+
+#[test]
+fn check_warns_of_a_corrupt_mirror_and_of_the_files_that_it_skips() {
+    let fixture = Fixture::with_data(7);
+    let has_warning =
+        |code, text| run(code, &["check", fixture.path().to_str().unwrap()]).contains(text);
+    let corrupt = |prefix| flip_bit(&fixture.files(|name| name.starts_with(prefix))[0], 60);
+    assert!(!has_warning(0, "warning"));
+    corrupt("MIRROR");
+    assert!(has_warning(0, "is not a complete copy of the manifest"));
+    drop(fixture.open());
+    assert!(!has_warning(0, "warning"));
+    corrupt("MANIFEST");
+    assert!(has_warning(1, "checked; `treering-tool repair --dry-run` reads all files"));
 }
 
 #[test]

@@ -60,8 +60,8 @@ impl Keyspace {
             Ok(Some((start, end))) => {
                 self.write_one_async(Kind::DeleteRange, &start, &end, options)
             }
-            Ok(None) => WriteFuture::ready(self.handle.inner.check_modifiable()),
-            Err(error) => WriteFuture::ready(Err(error)),
+            Ok(None) => WriteFuture::done(&self.handle, self.handle.inner.check_modifiable()),
+            Err(error) => WriteFuture::done(&self.handle, Err(error)),
         }
     }
 
@@ -75,7 +75,7 @@ impl Keyspace {
         let db = &self.handle.inner;
         match db.write_one_async(kind, self.id, key, value, self.durability(options)) {
             Ok(progress) => WriteFuture::new(&self.handle, progress),
-            Err(error) => WriteFuture::ready(Err(error)),
+            Err(error) => WriteFuture::done(&self.handle, Err(error)),
         }
     }
 }
@@ -106,7 +106,7 @@ impl Db {
     pub fn write_async(&self, batch: WriteBatch, options: &WriteOptions) -> WriteFuture {
         let db = self.inner();
         if let Err(error) = batch.check_owner(db) {
-            return WriteFuture::ready(Err(error));
+            return WriteFuture::done(&self.default.handle, Err(error));
         }
         let (class, durability) = (batch.class(), self.default.durability(options));
         let progress = db.write_batch_async(batch.operations, class, durability);

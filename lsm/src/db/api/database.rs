@@ -507,7 +507,8 @@ impl Db {
     /// # Errors
     /// Returns the error of the final sync, or [`Error::Poisoned`] if the WAL or the manifest
     /// failed earlier. In both cases the database is closed, and `Sync` writes are safe, but
-    /// `Buffered` writes may not survive a power failure.
+    /// `Buffered` writes may not survive a power failure. The sync returns [`Error::NoSpace`] if
+    /// other programs have filled the disk, and the next open still recovers those writes.
     pub fn close(self) -> Result<()> {
         self.inner().close()
     }

@@ -464,7 +464,8 @@ impl Keyspace {
     /// level, and waits for completion. `None` compacts the whole keyspace.
     ///
     /// This reclaims the space of overwritten and deleted entries that no snapshot needs. Automatic
-    /// compaction normally makes the call unnecessary.
+    /// compaction normally makes the call unnecessary. With `None`, it also rewrites the blob files
+    /// from before a raise to [`FormatVersion::V4`](crate::FormatVersion::V4), which lack parity.
     ///
     /// # Errors
     /// Fails if the flush fails, an input table cannot be read, or the output cannot be written.

@@ -60,8 +60,8 @@ pub struct WriteFuture {
 impl WriteFuture {
     pub(crate) fn new(handle: &Arc<DbHandle>, progress: WriteProgress) -> WriteFuture {
         let progress = match progress {
-            WriteProgress::Done(Ok(())) if handle.inner.has_async_threads() && must_yield(1, 0) => {
-                WriteProgress::Yielding
+            WriteProgress::Done(result) if handle.inner.has_async_threads() && must_yield(1, 0) => {
+                WriteProgress::Yielding(result)
             }
             progress => progress,
         };
@@ -69,9 +69,9 @@ impl WriteFuture {
         WriteFuture { progress: Some(progress), handle }
     }
 
-    /// Creates a future that is immediately ready.
-    pub(crate) fn ready(result: Result<()>) -> WriteFuture {
-        WriteFuture { progress: Some(WriteProgress::Done(result)), handle: None }
+    /// Creates the future of a write that has ended.
+    pub(crate) fn done(handle: &Arc<DbHandle>, result: Result<()>) -> WriteFuture {
+        WriteFuture::new(handle, WriteProgress::Done(result))
     }
 }
 
@@ -91,7 +91,7 @@ impl Future for WriteFuture {
 impl fmt::Debug for WriteFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.progress {
-            Some(WriteProgress::Done(_) | WriteProgress::Yielding) => "WriteFuture(ready)",
+            Some(WriteProgress::Done(_) | WriteProgress::Yielding(_)) => "WriteFuture(ready)",
             Some(WriteProgress::Waiting(_)) => "WriteFuture(pending)",
             None => "WriteFuture(completed)",
         })

@@ -54,8 +54,8 @@ pub struct GetFuture {
 
 enum State {
     Ready(GetResult),
-    /// The get has succeeded, but the future lets other tasks run first.
-    Yielding(Option<PinnedSlice>),
+    /// The get has ended, but the future lets other tasks run first.
+    Yielding(GetResult),
     /// Waiting for a read thread to load metadata.
     Starting(Box<Task<GetFuture>>),
     /// Waiting for the reactor.
@@ -71,8 +71,8 @@ impl GetFuture {
     }
 
     /// Creates a future that is ready at its second poll.
-    pub(crate) fn yielding(value: Option<PinnedSlice>) -> GetFuture {
-        GetFuture { state: State::Yielding(value) }
+    pub(crate) fn yielding(result: GetResult) -> GetFuture {
+        GetFuture { state: State::Yielding(result) }
     }
 
     /// Creates a future that continues as the one that `task` returns.
@@ -91,8 +91,8 @@ impl GetFuture {
     fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<GetResponse> {
         match std::mem::replace(&mut self.state, State::Completed) {
             State::Ready(result) => Poll::Ready(GetResponse::Finished(result, None)),
-            State::Yielding(value) => {
-                self.state = State::Ready(Ok(value));
+            State::Yielding(result) => {
+                self.state = State::Ready(result);
                 context.waker().wake_by_ref();
                 Poll::Pending
             }
@@ -181,11 +181,13 @@ pub struct MultiGetFuture {
     /// For each deferred get, its index in `results`.
     deferred_indexes: Vec<usize>,
     large_read: Option<LargeReadHandle>,
+    must_yield: bool,
 }
 
 impl MultiGetFuture {
-    /// Combines gets that were started on one read state.
-    pub(crate) fn new(gets: Vec<GetFuture>) -> MultiGetFuture {
+    /// Combines gets that were started on one read state. If `must_yield`, the first poll is
+    /// pending.
+    pub(crate) fn new(gets: Vec<GetFuture>, must_yield: bool) -> MultiGetFuture {
         MultiGetFuture {
             results: Vec::with_capacity(gets.len()),
             gets,
@@ -193,6 +195,7 @@ impl MultiGetFuture {
             deferred: Vec::new(),
             deferred_indexes: Vec::new(),
             large_read: None,
+            must_yield,
         }
     }
 }
@@ -204,6 +207,10 @@ impl Future for MultiGetFuture {
     /// Panics if the future is polled again after it has completed, unless it has no keys.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
+        if std::mem::take(&mut this.must_yield) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         // All reads were started when this future was created, so polling the gets in order loses
         // no concurrency and registers only one waker at a time.
         while let Some(get) = this.gets.get_mut(this.results.len()) {

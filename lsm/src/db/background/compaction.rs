@@ -32,7 +32,7 @@ impl DbInner {
             return Ok(false);
         }
         let did_expire = self.expire()?;
-        let deleted_tables = self.delete_obsolete_tables();
+        let deleted_tables = self.make_room_for_flush()? | self.delete_obsolete_tables();
         let did_freeze = self.review_garbage()?;
         let Some((plan, reservation)) = self.next_plan() else {
             self.events.dispatch_pending();

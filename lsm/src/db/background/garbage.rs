@@ -122,7 +122,9 @@ impl DbInner {
     /// Extends the ballast to what the memtables of a busy database can hold, if there is room.
     fn grow_ballast(&self, space: &Assessment) {
         let memtable_bytes = space.usage.memtable_bytes.min(space.step_bytes);
-        let bytes = Ballast::size_for(space, MEMTABLE_COUNT_MAX * memtable_bytes);
+        // The tables of many keyspaces can take far more than their memtables.
+        let flush_bytes = (MEMTABLE_COUNT_MAX * memtable_bytes).max(2 * self.unflushed_bytes());
+        let bytes = Ballast::size_for(space, flush_bytes);
         if 2 * bytes.saturating_sub(self.ballast.bytes()) < space.headroom_bytes() {
             self.ballast.resize(bytes);
         }
@@ -203,7 +205,7 @@ impl DbInner {
         let file_operation = self.begin_file_operation()?;
         self.measure_deleted_ranges()?;
         self.free_unused_space(space);
-        let has_deleted = self.delete_obsolete_tables();
+        let has_deleted = self.make_room_for_flush()? | self.delete_obsolete_tables();
         drop(file_operation);
         if has_deleted {
             return Ok(true);

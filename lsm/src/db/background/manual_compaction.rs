@@ -1,6 +1,7 @@
 //! Manual compactions, and waiting for automatic compactions to finish.
 
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::KeyspaceId;
 use crate::base::sync::atomic::Ordering;
 use crate::db::background::threads::RETRY_DELAY;
@@ -125,6 +126,7 @@ impl DbInner {
             return Ok(());
         }
         let mut files = self.with_picker(keyspace, |picker| picker.manual_blob_files())?;
+        files.extend(self.blob_files_without_parity(keyspace));
         loop {
             let batch = self.with_picker(keyspace, |picker| picker.relocation_batch(&files))?;
             if batch.is_empty() {
@@ -134,6 +136,15 @@ impl DbInner {
             self.run_steps(keyspace, |picker| picker.relocation_step(&batch, number_limit))?;
             files.retain(|number| batch.binary_search(number).is_err());
         }
+    }
+
+    /// Returns the blob files from before a raise of the format version, if a rewrite can give them
+    /// parity.
+    fn blob_files_without_parity(&self, keyspace: KeyspaceId) -> Vec<u64> {
+        let has_parity = *self.jobs.format_version.lock() >= FormatVersion::V4;
+        let version = self.current.state().version(keyspace).filter(|_| has_parity).cloned();
+        let files = version.iter().flat_map(|it| it.blob_files().files()).map(|usage| &usage.file);
+        files.filter(|it| it.is_older_than(FormatVersion::V4)).map(|it| it.number().0).collect()
     }
 
     /// Calls `pick` under the `versions` lock.

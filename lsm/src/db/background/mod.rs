@@ -2,6 +2,7 @@
 //! that request or wait for them.
 
 mod compaction;
+mod deleted_tables;
 mod expiry;
 mod flush;
 mod flush_ahead;

@@ -111,8 +111,16 @@ impl DbInner {
             self.ballast.release();
         }
         self.wal.close()?;
-        // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
-        // as corruption, whatever happened to the WAL files.
+        match self.close_manifest() {
+            // Every logged write is durable, and the files are as after a crash.
+            Err(Error::NoSpace { .. }) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Records the durable LSN in the manifest. Recovery then reports a WAL that ends before it as
+    /// corruption, whatever happened to the WAL files.
+    fn close_manifest(&self) -> Result<()> {
         let mut versions = self.versions.lock();
         // With the last sequence number, the edit also saves the time marks and the expiry clock.
         let last_sequence = self.expiry_interval().map(|_| self.current.visible_sequence());

@@ -10,7 +10,7 @@
 //! switches to the reactor and back. A read thread repeats the search, and may block in it.
 
 use crate::base::cache_only::{PAGE_CACHE_BYTES_MAX, scan_cached_counting};
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::LoadGuard;
@@ -68,7 +68,7 @@ impl DbInner {
     ) -> GetFuture {
         match self.begin_get(keyspace, options, mode) {
             Ok((read_state, get)) => self.start_get(get, &read_state, key),
-            Err(error) => GetFuture::ready(Err(error)),
+            Err(error) => self.failed_get(error),
         }
     }
 
@@ -84,9 +84,10 @@ impl DbInner {
         let begun = self.begin_get(keyspace, options, mode);
         let start = |key: &&[u8]| match &begun {
             Ok((read_state, get)) => self.start_get(*get, read_state, key),
-            Err(error) => GetFuture::ready(Err(error.clone())),
+            Err(error) => self.failed_get(error.clone()),
         };
-        MultiGetFuture::new(keys.iter().map(start).collect())
+        let must_yield = keys.is_empty() && self.has_async_threads() && must_yield(1, 0);
+        MultiGetFuture::new(keys.iter().map(start).collect(), must_yield)
     }
 
     /// See [`Keyspace::get_cached`](crate::Keyspace::get_cached).
@@ -129,14 +130,22 @@ impl DbInner {
         }
         match scan_cached_counting(|| get.advance(&mut search, read_state, key)) {
             (Ok(Some(SearchOutcome::Done(value))), bytes) if must_yield(1, bytes) => {
-                GetFuture::yielding(value)
+                GetFuture::yielding(Ok(value))
             }
             // At the limit, a filter may have been skipped, so the block may not be needed.
             (Ok(None), _) | (Ok(Some(SearchOutcome::NeedsBlock(..))), PAGE_CACHE_BYTES_MAX) => {
                 self.repeat_on_thread(get, Arc::clone(read_state), key.into())
             }
             (Ok(Some(outcome)), _) => self.continue_get(get, search, outcome, read_state, key),
-            (Err(error), _) => GetFuture::ready(Err(error)),
+            (Err(error), _) => self.failed_get(error),
+        }
+    }
+
+    #[cold]
+    fn failed_get(&self, error: Error) -> GetFuture {
+        match self.has_async_threads() && must_yield(1, 0) {
+            true => GetFuture::yielding(Err(error)),
+            false => GetFuture::ready(Err(error)),
         }
     }
 

@@ -11,9 +11,7 @@
 
 use crate::base::clock::Clock;
 use crate::base::error::{Error, IoContext, Result};
-use crate::base::key::SequenceNumber;
 use crate::base::options::Options;
-use crate::base::range_tombstones::RangeTombstones;
 use crate::db::observability::TimedOperation;
 use crate::db::recovery::orphaned_files::remove_orphaned_files;
 use crate::db::recovery::recover::{
@@ -23,18 +21,13 @@ use crate::db::recovery::replay::DeferredState;
 use crate::db::state::{Ballast, CommitState, Conditions, DbInner, Health};
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{Wal, WalOptions};
-use crate::format::edit::VersionEdit;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::JobContext;
 use crate::mem::arena::ArenaPool;
-use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
 use crate::version::set::VersionSet;
 use std::path::Path;
 use std::sync::Arc;
-
-/// The number of tables that one edit drops. It must fit in the manifest's reserved space.
-const DROPS_PER_EDIT: usize = 256;
 
 /// Replays the WAL into memory. `no_space_path` is the file that recovery could not write.
 pub(crate) fn start(
@@ -120,55 +113,6 @@ impl DbInner {
         }
     }
 
-    /// Returns the snapshots, and all range tombstones of the keyspaces that have unflushed ones.
-    fn deferred_state(&self, versions: &VersionSet) -> DeferredState {
-        let (snapshots, read_state) = (self.snapshots.list(), self.current.state_full());
-        let tombstones_of = |keyspace: &KeyspaceState| {
-            let oldest_first = read_state.frozen.iter().rev().chain([&read_state.active]);
-            let memtables = oldest_first.filter_map(|it| it.memtable(keyspace.record.id));
-            let mut tombstones = RangeTombstones::clone(keyspace.version.range_tombstones());
-            for unflushed in memtables.map(|it| it.range_tombstones(&snapshots)) {
-                unflushed
-                    .iter_tombstones()
-                    .for_each(|it| tombstones.add(&it.start, &it.end, it.sequence));
-            }
-            (!tombstones.is_empty()).then_some((keyspace.record.id, tombstones))
-        };
-        let range_tombstones = versions.keyspaces().iter().filter_map(tombstones_of).collect();
-        DeferredState { snapshots, range_tombstones }
-    }
-
-    /// Drops the tables that range deletes cover, and that no snapshot needs.
-    fn drop_deleted_tables(
-        &self,
-        versions: &mut VersionSet,
-        state: &DeferredState,
-        last_sequence: SequenceNumber,
-    ) -> Result<()> {
-        let (oldest_reader, mut removed_tables) = (self.snapshots.oldest(), Vec::new());
-        for (id, tombstones) in &state.range_tombstones {
-            let tables =
-                versions.keyspaces().get(*id).into_iter().flat_map(|it| it.version.tables());
-            let deleted = tables.filter(|(_, table)| {
-                table.covered_since(tombstones).is_some_and(|since| since <= oldest_reader)
-            });
-            removed_tables.extend(deleted.map(|(level, table)| (*id, level as u8, table.number())));
-        }
-        for tables in removed_tables.chunks(DROPS_PER_EDIT) {
-            let edit = VersionEdit {
-                removed_tables: tables.to_vec(),
-                // A secondary must know which commits precede the drop, and the next open must
-                // notice if they are lost.
-                last_sequence: Some(last_sequence),
-                durable_lsn: self.health.has_resumed_wal.then(|| self.wal.durable_lsn()),
-                ..VersionEdit::default()
-            };
-            self.install_locked(versions, &edit, ReadState::with_versions)?;
-            self.delete_obsolete_tables();
-        }
-        Ok(())
-    }
-
     /// Frees the space of deleted data, and runs the deferred recovery if it may have room and no
     /// other thread has run it. Gets and cursors keep working meanwhile. Calls that list keyspaces
     /// or report statistics wait.
@@ -188,12 +132,12 @@ impl DbInner {
         self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.health.poison(error))?;
         let required_bytes = self.deferred_recovery_bytes();
         let mut versions = self.versions.lock();
-        let state = self.deferred_state(&versions);
+        let snapshots = self.snapshots.list();
+        let range_tombstones = self.range_tombstones(&versions, &snapshots, 0..=u64::MAX);
         if versions.manifest_number().is_some()
             && commit.failed_attempts.drop != Some(self.recovery_conditions())
         {
-            let result = self.drop_deleted_tables(&mut versions, &state, commit.last_sequence);
-            result
+            self.drop_deleted_tables(&mut versions, &range_tombstones, self.health.has_resumed_wal)
                 .inspect_err(|_| commit.failed_attempts.drop = Some(self.recovery_conditions()))?;
         }
         self.delete_obsolete_tables();
@@ -205,6 +149,7 @@ impl DbInner {
         if !may_fit {
             return Err(Error::NoSpace { path: self.directory.clone() });
         }
+        let state = DeferredState { snapshots, range_tombstones };
         let result = self.run_recovery(&mut commit, &mut versions, &state);
         result.inspect_err(|_| commit.failed_attempts.recovery = Some(self.recovery_conditions()))
     }

@@ -96,10 +96,12 @@ impl DbInner {
     /// Returns true if a range delete of `bytes` may exceed the share of the deletes. The first one
     /// always may, whatever has taken that share.
     pub(crate) fn take_overdraft(&self, bytes: u64) -> bool {
+        // Each one is flushed alone, which writes to the manifest and creates a change file, unless
+        // an earlier flush is still waiting for space.
+        let flush_bytes = if self.schedule.frozen_count() == 0 { DISK_BLOCK_BYTES } else { 0 };
         self.space.state.lock().reserve_baseline.as_mut().is_none_or(|baseline| {
             let taken_bytes = baseline.overdraft_bytes;
-            // Each one is flushed alone, which writes to the manifest and creates a change file.
-            baseline.overdraft_bytes += bytes + DISK_BLOCK_BYTES;
+            baseline.overdraft_bytes += bytes + flush_bytes;
             taken_bytes < baseline.reserve_bytes / OVERDRAFT_DIVISOR
         })
     }

@@ -4,9 +4,10 @@
 use crate::base::key::KeyspaceId;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::inner::DbInner;
-use crate::file::name::DataFile;
+use crate::file::name::{self, DataFile, FileKind};
+use crate::io::OpenMode;
 use crate::job::new_tables::{Entries, TableCounts};
-use crate::job::space::{Assessment, Usage};
+use crate::job::space::{Assessment, DISK_BLOCK_BYTES, Usage};
 use crate::mem::generation::Generation;
 use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
@@ -111,6 +112,20 @@ impl DbInner {
             }
         }
         2 * linked_count > LINK_SAMPLE_COUNT
+    }
+
+    /// Returns the disk space of the WAL segments if they were only replayed into memory. The WAL
+    /// of a writable database counts its own.
+    pub(crate) fn replayed_wal_bytes(&self) -> u64 {
+        if !self.health.is_read_only() {
+            return 0;
+        }
+        // A writer may delete any of the files meanwhile.
+        let disk = &self.environment.disk;
+        let names = disk.list(&self.directory).unwrap_or_default();
+        let segments = names.iter().filter(|it| matches!(name::parse(it), Some(FileKind::Wal(_))));
+        let size = |it| disk.open(&self.directory.join(it), OpenMode::READ)?.size();
+        segments.flat_map(size).map(|bytes| bytes.next_multiple_of(DISK_BLOCK_BYTES)).sum()
     }
 
     /// Returns the disk space that flushing all memtables will take.

@@ -239,7 +239,7 @@ impl DbInner {
             compaction_write_bytes: compacted_levels().map(|level| level.write_bytes).sum(),
             compaction_count: compacted_levels().map(|level| level.compactions).sum(),
             change_log_bytes: self.change_log.as_ref().map_or(0, |changes| changes.file_bytes()),
-            disk_bytes: space.usage.file_bytes(),
+            disk_bytes: space.usage.file_bytes() + self.replayed_wal_bytes(),
             disk_headroom_bytes: space.capacity.headroom_bytes.max(0) as u64,
             filter_failures,
             filter_redone,

@@ -169,7 +169,7 @@ impl IndexedBatch {
                 let progress = db.write_batch_async(operations, WriteClass::Ordinary, durability);
                 WriteFuture::new(&self.handle, progress)
             }
-            Err(error) => WriteFuture::ready(Err(error)),
+            Err(error) => WriteFuture::done(&self.handle, Err(error)),
         }
     }
 }

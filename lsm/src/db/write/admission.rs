@@ -138,7 +138,9 @@ impl DbInner {
             space = self.assess_space();
         }
         let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);
-        if commit.active.used_bytes() as u64 >= flush_bytes {
+        // The earlier flushes may be waiting for the space that this range delete frees.
+        let may_unblock_flush = class == WriteClass::RangeDelete && self.health.is_disk_full();
+        if commit.active.used_bytes() as u64 >= flush_bytes && !may_unblock_flush {
             let _reservation = self.reserve_while_stalled(bytes);
             commit = self.freeze_when_possible(commit, flush_bytes)?;
             space = self.assess_space();

@@ -279,7 +279,10 @@ impl DbInner {
         let time_millis = self.expiry.timeline.commit_millis();
         let lsn = match durability {
             // A deferred recovery replaces the memtables with the contents of the WAL.
-            Durability::None if !self.health.is_recovery_deferred() => None,
+            Durability::None if !self.health.is_recovery_deferred() => {
+                commit.last_unlogged_sequence = last_sequence;
+                None
+            }
             _ => {
                 let mark_result = time_millis.map_or(Ok(()), |millis| self.wal.mark_time(millis));
                 let append_result =

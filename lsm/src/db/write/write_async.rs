@@ -35,8 +35,8 @@ use std::time::Duration;
 /// The progress of an asynchronous write.
 pub(crate) enum WriteProgress {
     Done(Result<()>),
-    /// The write has succeeded, but the future lets other tasks run first.
-    Yielding,
+    /// The write has ended, but the future lets other tasks run first.
+    Yielding(Result<()>),
     /// A job of the write queue or the sync queue, which returns the next stage.
     Waiting(Task<WriteProgress>),
 }
@@ -47,8 +47,8 @@ impl WriteProgress {
         loop {
             match self {
                 WriteProgress::Done(result) => return Poll::Ready(result.clone()),
-                WriteProgress::Yielding => {
-                    *self = WriteProgress::Done(Ok(()));
+                WriteProgress::Yielding(result) => {
+                    *self = WriteProgress::Done(result.clone());
                     waker.wake_by_ref();
                     return Poll::Pending;
                 }

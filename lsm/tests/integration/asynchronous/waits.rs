@@ -254,9 +254,12 @@ fn gets_open_files_and_load_metadata_off_the_executor() {
 
 #[test]
 fn ready_gets_and_writes_let_other_tasks_run() {
-    for operation in ["get", "multi-get", "scan", "sync", "put"] {
+    for operation in ["get", "multi-get", "scan", "sync", "put", "no keys", "bad put", "bad get"] {
         let rig = Rig::warm(&options());
         rig.db.sync_wal().unwrap();
+        if operation == "bad get" {
+            rig.db.clone().close().unwrap();
+        }
         let (db, done_count) = (rig.db.clone(), Arc::new(AtomicUsize::new(0)));
         let seen_count = Arc::clone(&done_count);
         let busy = async move {
@@ -266,6 +269,9 @@ fn ready_gets_and_writes_let_other_tasks_run() {
                     "get" => drop(db.get_async(b"key").await.unwrap()),
                     "multi-get" => drop(keyspace.multi_get_async(&[b"key"], options).await),
                     "scan" => drop(keyspace.range_async(.., options).unwrap().next().await),
+                    "no keys" => drop(keyspace.multi_get_async(&[], options).await),
+                    "bad put" => drop(db.put_async(b"", b"", UNLOGGED).await.unwrap_err()),
+                    "bad get" => drop(db.get_async(b"key").await.unwrap_err()),
                     "sync" => db.sync_wal_async().await.unwrap(),
                     _ => db.put_async(b"key", b"", UNLOGGED).await.unwrap(),
                 }

@@ -82,6 +82,24 @@ fn a_flipped_bit_in_a_dictionary_costs_one_value() {
 }
 
 #[test]
+fn compact_adds_parity_once_after_a_raise() {
+    let (mut options, values) = (one_file_options(), documents(1500, 1000));
+    options.format_version = Some(treering_lsm::FormatVersion::V3);
+    let fixture = store(&options, &values, usize::MAX);
+    let is_rewritten = || {
+        let paths = fixture.paths(".blob");
+        fixture.db.compact().unwrap();
+        paths != fixture.paths(".blob")
+    };
+    assert!(!is_rewritten());
+    fixture.db.raise_format_version(treering_lsm::FormatVersion::V4).unwrap();
+    assert!(is_rewritten() && !is_rewritten());
+    let fixture = fixture.reopen(&options);
+    corrupt_dictionary(&fixture);
+    assert!(fixture.db.get(&key(700)).unwrap().unwrap() == values[700]);
+}
+
+#[test]
 fn without_parity_a_corrupt_dictionary_fails_its_values_and_all_of_them_are_reported() {
     let (mut options, values) = (one_file_options(), documents(1500, 1000));
     options.format_version = Some(treering_lsm::FormatVersion::V3);

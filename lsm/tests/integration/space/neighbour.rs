@@ -4,9 +4,9 @@
 use super::full_disk::assert_accepts_writes;
 use crate::fixture::{Fixture, key, options, value};
 use std::path::Path;
-use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{LossModel, SimDisk};
-use treering_lsm::{Db, Error, Keyspace, Options, ReadOptions, WriteOptions};
+use treering_lsm::io::{Disk, OpenMode};
+use treering_lsm::{Db, Durability, Error, Keyspace, Options, ReadOptions, WriteOptions};
 
 const FLUSHED_COUNT: u64 = 8000;
 const VALUE_BYTES: usize = 500;
@@ -142,4 +142,75 @@ fn a_range_delete_frees_space_if_the_neighbour_follows_a_complete_recovery() {
     keyspace.delete_range(..).unwrap();
     fixture.idle();
     assert_accepts_writes(&fixture);
+}
+
+/// Returns a database whose flush to 200 keyspaces fails. There is room only for its WAL.
+fn unflushable_database() -> (Fixture, Vec<Keyspace>) {
+    let (disk, options) = (SimDisk::new(1), Options::default());
+    disk.set_block_bytes(4096);
+    disk.set_free_bytes(Some(48 << 20));
+    let fixture = Fixture::open(disk, "/db", &options);
+    let create = |it: u64| fixture.db.create_keyspace(&it.to_string(), Default::default()).unwrap();
+    let keyspaces: Vec<Keyspace> = (0..200).map(create).collect();
+    let put = |it: u64| keyspaces[it as usize % 200].put(&key(it), &value(it, 1000)).unwrap();
+    (0..3000).for_each(put);
+    fixture.db.flush().unwrap();
+    (3000..3600).for_each(put);
+    fixture.db.sync_wal().unwrap();
+    take_all_space(&fixture.disk);
+    // The neighbour also takes the spare WAL files that the database frees.
+    for _ in 0..3 {
+        fixture.disk.set_free_bytes(Some(100 << 10));
+        assert!(matches!(fixture.db.flush(), Err(Error::NoSpace { .. })));
+        let _no_space = fixture.db.step();
+    }
+    (fixture, keyspaces)
+}
+
+#[test]
+fn range_deletes_make_room_for_a_flush_to_many_keyspaces() {
+    let (fixture, keyspaces) = unflushable_database();
+    let at_snapshot =
+        ReadOptions { snapshot: Some(fixture.db.snapshot()), ..ReadOptions::default() };
+    keyspaces[..150].iter().for_each(|keyspace| keyspace.delete_range(..).unwrap());
+    assert!(fixture.db.put(b"new", b"").is_err());
+    assert!(keyspaces[0].get_with(&key(0), &at_snapshot).unwrap().is_some());
+    drop(at_snapshot);
+    assert_accepts_writes(&fixture);
+    assert!(keyspaces[0].get(&key(0)).unwrap().is_none());
+    assert!(keyspaces[199].get(&key(199)).unwrap().is_some());
+}
+
+#[test]
+fn a_power_cut_never_splits_a_range_delete_that_waits_for_a_flush() {
+    for durability in [Durability::Buffered, Durability::None] {
+        let (fixture, keyspaces) = unflushable_database();
+        let table_count = fixture.paths(".sst").len();
+        let options = WriteOptions { durability: Some(durability) };
+        keyspaces[0].delete_range_with(.., &options).unwrap();
+        let _no_space = fixture.db.step();
+        let is_logged = durability != Durability::None;
+        assert_eq!(fixture.paths(".sst").len() < table_count, is_logged);
+        for model in LossModel::ALL {
+            let disk = fixture.disk.after_power_cut(1, model);
+            disk.set_free_bytes(None);
+            let db = Fixture::open(disk, "/db", &Options::default()).db;
+            let count = db.keyspace("0").unwrap().range(.., &Default::default()).unwrap().count();
+            assert_eq!(count, if is_logged { 0 } else { 18 });
+        }
+    }
+}
+
+#[test]
+fn a_close_needs_space_only_for_the_wal_and_the_next_open_counts_that() {
+    let (fixture, _keyspaces) = unflushable_database();
+    fixture.disk.set_free_bytes(Some(0));
+    fixture.db.clone().close().unwrap();
+    fixture.disk.set_free_bytes(Some(0));
+    let fixture = Fixture::open(fixture.disk.clone(), "/db", &Options::default());
+    assert!(fixture.db.keyspace("199").unwrap().get(&key(3599)).unwrap().is_some());
+    let size = |path: &Path| fixture.disk.open(path, OpenMode::READ).unwrap().size().unwrap();
+    let bytes: u64 = fixture.paths("").iter().map(|it| size(it).next_multiple_of(4096)).sum();
+    let reported_bytes = fixture.db.stats().disk_bytes;
+    assert!(reported_bytes.abs_diff(bytes) < bytes / 50, "{reported_bytes} of {bytes}");
 }
