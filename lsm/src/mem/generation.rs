@@ -57,6 +57,8 @@ struct Shared {
     /// The memory used by range tombstones in all memtables. Readers check it first, to skip the
     /// range tombstone lookup when it is 0.
     range_tombstone_bytes: AtomicU64,
+    /// The sequence number of the newest range delete, or 0.
+    range_delete_sequence: AtomicU64,
     /// The memory used by the empty ranges of all memtables.
     empty_range_bytes: fine::AtomicUsize,
     recent_writes: RecentWrites,
@@ -105,6 +107,7 @@ impl Generation {
             filter: KeyFilter::new(arena.capacity()),
             index: KeyIndex::new(arena.capacity()),
             range_tombstone_bytes: AtomicU64::new(0),
+            range_delete_sequence: AtomicU64::new(0),
             empty_range_bytes: fine::AtomicUsize::new(0),
             recent_writes: RecentWrites::new(),
         });
@@ -377,12 +380,18 @@ impl Generation {
         let Some(memtable) = self.memtable(keyspace) else { return };
         let old_bytes = memtable.range_tombstone_bytes();
         memtable.delete_range(start, end, sequence);
+        self.shared.range_delete_sequence.store(sequence, Ordering::Relaxed);
         let other_memtable_bytes = self.range_tombstone_bytes() - old_bytes;
         // Relaxed is enough: there is one writer, and publishing the sequence number also publishes
         // this store.
         self.shared
             .range_tombstone_bytes
             .store(other_memtable_bytes + memtable.range_tombstone_bytes(), Ordering::Relaxed);
+    }
+
+    /// Returns the sequence number of the newest range delete, or 0.
+    pub(crate) fn range_delete_sequence(&self) -> SequenceNumber {
+        self.shared.range_delete_sequence.load(Ordering::Relaxed)
     }
 
     /// Returns true if any memtable has a tombstone or a range tombstone.

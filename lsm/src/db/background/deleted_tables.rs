@@ -7,6 +7,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, KeyspaceId, SequenceNumber};
 use crate::base::range_tombstones::RangeTombstones;
+use crate::db::background::threads::DISK_FULL_CHECK_INTERVAL;
 use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
 use crate::version::keyspace::KeyspaceState;
@@ -92,27 +93,34 @@ impl DbInner {
         if !self.health.is_disk_full()
             || self.schedule.frozen_count() == 0
             || self.current.state().generations().all(|it| it.range_tombstone_bytes() == 0)
+            || self.environment.clock.now() < self.schedule.state.lock().activity.next_drop_at
         {
             return Ok(false);
         }
         let commit = self.commit.lock();
-        let logged_sequences = commit.last_unlogged_sequence + 1..=commit.last_sequence;
+        let logged_sequences = commit.unlogged_range_delete_sequence + 1..=commit.last_sequence;
         drop(commit);
         let tombstones =
             self.range_tombstones(&self.versions.lock(), &self.snapshots.list(), logged_sequences);
         if self.deleted_tables(&self.versions.lock(), &tombstones).is_empty() {
             return Ok(false);
         }
-        let result = self
-            .wal
-            .sync(self.wal.appended_lsn())
-            .map_err(|error| self.record_failure(error))
-            .and_then(|()| self.drop_deleted_tables(&mut self.versions.lock(), &tombstones, true));
-        self.schedule.wake();
-        match result {
-            // The health state reports it, and compactions may still free space.
-            Err(Error::NoSpace { .. }) => Ok(false),
-            result => result,
+        match self.sync_and_drop(&tombstones) {
+            // The failure has woken the threads, which would repeat it at once.
+            Err(Error::NoSpace { .. }) => {
+                let next_drop_at = self.environment.clock.now() + DISK_FULL_CHECK_INTERVAL;
+                self.schedule.state.lock().activity.next_drop_at = next_drop_at;
+                Ok(false)
+            }
+            result => result.inspect(|_| self.schedule.wake()),
         }
+    }
+
+    fn sync_and_drop(&self, tombstones: &Tombstones) -> Result<bool> {
+        self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.record_failure(error))?;
+        let mut versions = self.versions.lock();
+        // As after an ingest, the tables are ahead of the memtables, so a checkpoint must flush.
+        versions.record_ingest(self.current.state().active.number() + 1);
+        self.drop_deleted_tables(&mut versions, tombstones, true)
     }
 }

@@ -8,6 +8,7 @@ use crate::db::background::threads::RETRY_DELAY;
 use crate::db::observability::CompactionReason;
 use crate::db::state::{DbInner, ExclusiveCompactionGuard, ScheduleState};
 use crate::job::pick::{ManualScope, ManualStep, Picker};
+use std::collections::BTreeSet;
 
 impl DbInner {
     /// Waits until no compaction is pending or running, including those that normally run only when
@@ -114,33 +115,48 @@ impl DbInner {
         keyspace: KeyspaceId,
         range: Option<(&[u8], &[u8])>,
     ) -> Result<()> {
-        let next_file_number = || self.jobs.next_file_number.load(Ordering::Relaxed);
         let scope = ManualScope {
             range,
             sequence: self.current.visible_sequence(),
-            file_number: next_file_number(),
+            file_number: self.jobs.next_file_number.load(Ordering::Relaxed),
         };
         self.run_steps(keyspace, |picker| picker.manual_step(scope))?;
         // A blob file spans many key ranges, so compacting one of them would not release it.
         if range.is_some() {
             return Ok(());
         }
-        let mut files = self.with_picker(keyspace, |picker| picker.manual_blob_files())?;
-        files.extend(self.blob_files_without_parity(keyspace));
-        loop {
+        let files = self.with_picker(keyspace, |picker| picker.manual_blob_files())?;
+        self.relocate(keyspace, files, || true)?;
+        // These rewrites free nothing, so they are left for later if space is short.
+        let has_room = || !self.assess_space().is_tight();
+        match self.relocate(keyspace, self.blob_files_without_parity(keyspace), has_room) {
+            Err(Error::NoSpace { .. }) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Moves the values of the blob `files` to new ones, a batch at a time while `may_continue`.
+    fn relocate(
+        &self,
+        keyspace: KeyspaceId,
+        mut files: BTreeSet<u64>,
+        may_continue: impl Fn() -> bool,
+    ) -> Result<()> {
+        while !files.is_empty() && may_continue() {
             let batch = self.with_picker(keyspace, |picker| picker.relocation_batch(&files))?;
             if batch.is_empty() {
-                return Ok(());
+                break;
             }
-            let number_limit = next_file_number();
+            let number_limit = self.jobs.next_file_number.load(Ordering::Relaxed);
             self.run_steps(keyspace, |picker| picker.relocation_step(&batch, number_limit))?;
             files.retain(|number| batch.binary_search(number).is_err());
         }
+        Ok(())
     }
 
     /// Returns the blob files from before a raise of the format version, if a rewrite can give them
     /// parity.
-    fn blob_files_without_parity(&self, keyspace: KeyspaceId) -> Vec<u64> {
+    fn blob_files_without_parity(&self, keyspace: KeyspaceId) -> BTreeSet<u64> {
         let has_parity = *self.jobs.format_version.lock() >= FormatVersion::V4;
         let version = self.current.state().version(keyspace).filter(|_| has_parity).cloned();
         let files = version.iter().flat_map(|it| it.blob_files().files()).map(|usage| &usage.file);

@@ -31,7 +31,7 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// How often a database with a full disk checks for free space.
-const DISK_FULL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const DISK_FULL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the number of cores available to the process, considering CPU affinity and cgroup quota.
 pub(crate) fn core_count() -> usize {

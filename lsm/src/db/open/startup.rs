@@ -266,7 +266,7 @@ fn start(
         change_log,
         commit: Mutex::new(CommitState {
             last_sequence,
-            last_unlogged_sequence: 0,
+            unlogged_range_delete_sequence: 0,
             active,
             // A secondary's commits bypass `active`, so scans must not cache empty ranges there.
             active_base_sequence: if is_secondary { SEQUENCE_MAX } else { last_sequence },

@@ -38,6 +38,8 @@ pub(crate) struct Activity {
     pub(crate) wal_lsn: u64,
     /// True if a table could not be measured since the last review.
     pub(crate) has_unmeasured_table: bool,
+    /// Deleted tables are not dropped ahead of a flush before this time, after that has failed.
+    pub(crate) next_drop_at: Duration,
     keyspaces: BTreeMap<KeyspaceId, KeyspaceActivity>,
 }
 

@@ -42,8 +42,8 @@ use std::time::Duration;
 pub(crate) struct CommitState {
     /// The last sequence number assigned.
     pub(crate) last_sequence: SequenceNumber,
-    /// The last one of a write that bypassed the WAL, or 0.
-    pub(crate) last_unlogged_sequence: SequenceNumber,
+    /// The last one of a write that had a range delete and bypassed the WAL, or 0.
+    pub(crate) unlogged_range_delete_sequence: SequenceNumber,
     /// The generation (one memtable per keyspace) that receives writes. The current read state
     /// references the same one.
     pub(crate) active: Arc<Generation>,

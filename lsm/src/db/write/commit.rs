@@ -279,10 +279,7 @@ impl DbInner {
         let time_millis = self.expiry.timeline.commit_millis();
         let lsn = match durability {
             // A deferred recovery replaces the memtables with the contents of the WAL.
-            Durability::None if !self.health.is_recovery_deferred() => {
-                commit.last_unlogged_sequence = last_sequence;
-                None
-            }
+            Durability::None if !self.health.is_recovery_deferred() => None,
             _ => {
                 let mark_result = time_millis.map_or(Ok(()), |millis| self.wal.mark_time(millis));
                 let append_result =
@@ -301,6 +298,9 @@ impl DbInner {
             self.current.publish(last_sequence);
         }
         apply(&commit.active, first_sequence);
+        if lsn.is_none() && commit.active.range_delete_sequence() >= first_sequence {
+            commit.unlogged_range_delete_sequence = last_sequence;
+        }
         self.current.publish(last_sequence);
         drop(commit);
         if let Some(change_log) = &self.change_log {

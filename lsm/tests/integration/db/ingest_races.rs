@@ -173,6 +173,27 @@ fn checkpoint_with_an_ingest_includes_earlier_commits() {
 }
 
 #[test]
+fn checkpoint_of_a_full_database_has_all_of_a_range_delete_or_nothing() {
+    use crate::fixture::{key, value};
+    let (disk, mut options) = (SimDisk::new(1), treering_lsm::Options::default());
+    options.disk_quota = Some(16 << 20);
+    let hooked = HookedDisk::new(&disk, is_new_table);
+    let db = Db::open_in(Environment::manual(hooked.clone()), "/db", options).unwrap();
+    let count = (0..).find(|&it| db.put(&key(it), &value(it, 10_000)).is_err()).unwrap();
+    db.delete(&key(count)).unwrap();
+    let hook_db = db.clone();
+    hooked.arm(Box::new(move || {
+        hook_db.delete_range(key(1)..key(count - 1)).unwrap();
+        assert!(hook_db.step().unwrap());
+    }));
+    db.checkpoint("/copy").unwrap();
+    assert!(db.get(&key(1)).unwrap().is_none());
+    let copy = Db::open_in(Environment::manual(Arc::new(disk)), "/copy", tiny_options()).unwrap();
+    let copied_count = copy.range(..).unwrap().count() as u64;
+    assert!([2, count].contains(&copied_count), "{copied_count} of {count}");
+}
+
+#[test]
 fn range_deleted_keys_stay_deleted_while_a_large_batch_commits() {
     // A range tombstone that is not yet visible must not replace an older one that readers still
     // need.

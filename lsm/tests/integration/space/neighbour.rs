@@ -4,6 +4,8 @@
 use super::full_disk::assert_accepts_writes;
 use crate::fixture::{Fixture, key, options, value};
 use std::path::Path;
+use std::time::Duration;
+use treering_lsm::base::clock::Clock;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{Db, Durability, Error, Keyspace, Options, ReadOptions, WriteOptions};
@@ -188,6 +190,8 @@ fn a_power_cut_never_splits_a_range_delete_that_waits_for_a_flush() {
         let table_count = fixture.paths(".sst").len();
         let options = WriteOptions { durability: Some(durability) };
         keyspaces[0].delete_range_with(.., &options).unwrap();
+        let unlogged = WriteOptions { durability: Some(Durability::None) };
+        keyspaces[1].delete_with(b"absent", &unlogged).unwrap();
         let _no_space = fixture.db.step();
         let is_logged = durability != Durability::None;
         assert_eq!(fixture.paths(".sst").len() < table_count, is_logged);
@@ -199,6 +203,23 @@ fn a_power_cut_never_splits_a_range_delete_that_waits_for_a_flush() {
             assert_eq!(count, if is_logged { 0 } else { 18 });
         }
     }
+}
+
+#[test]
+fn a_drop_whose_wal_sync_has_no_room_is_retried_after_a_pause() {
+    let (fixture, keyspaces) = unflushable_database();
+    let table_count = fixture.paths(".sst").len();
+    let start = |number: u64| value(number, 500);
+    (0..40).for_each(|it| keyspaces[1].delete_range(start(it)..=start(it)).unwrap());
+    keyspaces[0].delete_range(..).unwrap();
+    for free_bytes in [0, 100 << 10] {
+        fixture.disk.set_free_bytes(Some(free_bytes));
+        let _no_space = fixture.db.step();
+        assert_eq!(fixture.paths(".sst").len(), table_count);
+    }
+    fixture.clock.sleep(Duration::from_secs(1));
+    let _no_space = fixture.db.step();
+    assert!(fixture.paths(".sst").len() < table_count);
 }
 
 #[test]
