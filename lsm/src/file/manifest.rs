@@ -94,6 +94,20 @@ impl ManifestWriter {
         number: FileNumber,
         snapshot: &VersionEdit,
     ) -> Result<ManifestWriter> {
+        let mut writer =
+            ManifestWriter::create_with_empty_mirror(disk, directory, number, snapshot)?;
+        writer.sync_mirror();
+        Ok(writer)
+    }
+
+    /// Like `create`, but leaves writing the mirror to `sync_mirror` or the next edit. The mirror
+    /// can then take the space of the old manifest.
+    pub(crate) fn create_with_empty_mirror(
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        number: FileNumber,
+        snapshot: &VersionEdit,
+    ) -> Result<ManifestWriter> {
         let path = name::manifest(directory, number);
         let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
         let file = disk.open(&path, mode).context("create", &path)?;
@@ -109,11 +123,11 @@ impl ManifestWriter {
         };
         let header = encode_header(number, snapshot.header_version());
         io::write_full(&*writer.file, 0, &header, false).context("write", &path)?;
+        let records = writer.write_edit(snapshot)?;
         if has_mirror(snapshot.header_version()) {
-            writer.mirror = Mirror::open(&**disk, directory, number, header.to_vec());
+            let contents = [&header[..], &records].concat();
+            writer.mirror = Mirror::open(&**disk, directory, number, contents);
         }
-        writer.append(snapshot)?;
-        writer.sync_mirror();
         disk.sync_directory(directory).context("sync", directory)?;
         writer.make_current(disk, directory)?;
         Ok(writer)
@@ -142,11 +156,10 @@ impl ManifestWriter {
         }
         let mode = OpenMode { write: true, ..OpenMode::READ };
         let file = disk.open(&path, mode).context("open", &path)?;
-        // Truncating would give up the reserved space.
-        io::write_zeros(end, bytes.len() as u64, |offset, zeros| {
-            file.write_at(offset, zeros, false)
-        })
-        .context("write", &path)?;
+        // Truncating would give up the reserved space. The records are written again, because after
+        // a failed sync they may be only in the page cache.
+        bytes[end as usize..].fill(0);
+        io::write_full(&*file, 0, &bytes, false).context("write", &path)?;
         file.sync_data().context("sync", &path)?;
         bytes.truncate(end as usize);
         let mirror = has_mirror(version).then(|| Mirror::open(&**disk, directory, number, bytes));
@@ -183,6 +196,13 @@ impl ManifestWriter {
     /// [`Error::NoSpace`] can be retried. Any other failure poisons the writer, and every later
     /// call returns the same error.
     pub fn append(&mut self, edit: &VersionEdit) -> Result<()> {
+        let records = self.write_edit(edit)?;
+        self.mirror.iter_mut().for_each(|mirror| mirror.append(&records));
+        Ok(())
+    }
+
+    /// Appends an edit to the manifest itself. Returns the records that it has written.
+    fn write_edit(&mut self, edit: &VersionEdit) -> Result<Vec<u8>> {
         if let Some(error) = &self.poison_error {
             return Err(error.clone());
         }
@@ -215,13 +235,12 @@ impl ManifestWriter {
             self.offset += mark.len() as u64;
             record.extend_from_slice(&mark);
         }
-        self.mirror.iter_mut().for_each(|mirror| mirror.append(&record));
         // Without the reservation, an append merely needs free space. The next one tries again.
         let end = allocated_bytes(self.offset + RESERVED_BYTES);
         if self.reserved_end < self.offset + RESERVED_BYTES / 2 && self.file.reserve(end).is_ok() {
             self.reserved_end = end;
         }
-        Ok(())
+        Ok(record)
     }
 
     /// Records the durable length in `CURRENT`, so that losing the last appended edit is detected.

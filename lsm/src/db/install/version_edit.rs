@@ -100,7 +100,7 @@ impl DbInner {
         if let Some(number) = obsolete_manifest {
             remove_files(&*self.environment.disk, &name::manifest_files(&self.directory, number));
         }
-        result
+        result.inspect(|()| versions.sync_mirror())
     }
 
     /// Deletes the files of the tables that a failed `edit` created. Keeps trivially moved tables.

@@ -105,6 +105,7 @@ pub(crate) fn recover(
         Some(number) => remove_files(&**disk, &name::manifest_files(directory, number)),
         None => remove_orphaned_files(disk, directory, versions, manifest_number)?,
     }
+    versions.sync_mirror();
     if options.change_log_bytes == 0 {
         // The change log is disabled, so existing change files would lack the commits of this run.
         remove_change_files_after(disk, directory, 0)?;

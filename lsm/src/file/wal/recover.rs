@@ -62,8 +62,6 @@ pub struct Recovered {
     pub end_lsn: Lsn,
     /// End LSN of the last fragment, which may belong to an incomplete record.
     pub(crate) chain_end: Lsn,
-    /// The LSN of the first fragment that is whole in no segment.
-    pub(crate) first_undrained: Option<Lsn>,
     /// Upper bound on the LSNs of this WAL. The next WAL must start here or later.
     pub max_lsn: Lsn,
     /// Slot numbers of all segment files. They can be reused once the manifest no longer needs
@@ -121,9 +119,6 @@ pub fn recover(
                 continue;
             }
         };
-        if !matches!(location.copy, FrameCopy::Segment) {
-            recovered.first_undrained.get_or_insert(lsn);
-        }
         let fragment = reader.fragment(&location);
         durable_lsn = durable_lsn.max(fragment.durable_lsn().unwrap_or(0));
         let next_kind = Some(fragment.kind);

@@ -45,7 +45,7 @@ impl VersionSet {
 
     /// Durably applies `edit` by writing a new manifest with file number `number` and making it
     /// current. The new manifest starts with a snapshot of the resulting state. This is the only
-    /// way to raise the format version.
+    /// way to raise the format version. The new mirror is empty until the next edit.
     ///
     /// # Errors
     /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits
@@ -58,7 +58,7 @@ impl VersionSet {
         next.next_file_number = next.next_file_number.max(number.0 + 1);
         let snapshot = next.snapshot();
         let (disk, directory) = (&self.context.disk, &self.context.directory);
-        let created = ManifestWriter::create(disk, directory, number, &snapshot);
+        let created = ManifestWriter::create_with_empty_mirror(disk, directory, number, &snapshot);
         if let (Err(error), Some(old)) = (&created, &mut self.writer)
             && !matches!(error, Error::NoSpace { .. })
         {
@@ -73,6 +73,11 @@ impl VersionSet {
         self.update_timeline(&[snapshot]);
         obsolete.mark();
         Ok(())
+    }
+
+    /// Completes the mirror of a new manifest. Call it once the old one has been deleted.
+    pub(crate) fn sync_mirror(&mut self) {
+        self.writer.iter_mut().for_each(ManifestWriter::sync_mirror);
     }
 
     /// Appends `edit` to the manifest, syncs it, and applies it to the set.

@@ -3,8 +3,8 @@
 use super::full_disk::assert_accepts_writes;
 use crate::fixture::{Fixture, MIB, key, value};
 use std::path::Path;
-use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
+use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{Error, Keyspace, Options};
 
 /// Writes 1 KB values to the keyspaces in turn until the volume is full, and reopens the database.
@@ -66,4 +66,26 @@ fn a_full_volume_with_100_keyspaces_is_half_data_and_can_be_emptied() {
 #[ignore = "ci"]
 fn a_full_volume_with_500_keyspaces_is_half_data_and_can_be_emptied() {
     assert_usable(64 * MIB, 500);
+}
+
+#[test]
+fn the_mirror_of_a_new_manifest_takes_the_space_of_the_old_one() {
+    let options = crate::fixture::options();
+    let fixture = Fixture::new(&options);
+    for index in 0..500 {
+        let name = format!("{index:0200}");
+        fixture.db.create_keyspace(&name, options.default_keyspace.clone()).unwrap();
+    }
+    let fixture = fixture.reopen(&options);
+    fixture.disk.set_free_bytes(Some(64 * MIB));
+    fixture.disk.take_free_bytes_min();
+    let fixture = fixture.reopen(&options);
+    let peak_bytes = 64 * MIB - fixture.disk.take_free_bytes_min();
+    let file_bytes = |prefix| {
+        let paths = fixture.paths("");
+        let path = paths.iter().find(|it| it.to_string_lossy().contains(prefix)).unwrap();
+        fixture.disk.open(path, OpenMode::READ).unwrap().size().unwrap()
+    };
+    assert_eq!(file_bytes("MIRROR"), file_bytes("MANIFEST"));
+    assert!(peak_bytes < file_bytes("MANIFEST") * 3 / 2, "{peak_bytes}");
 }

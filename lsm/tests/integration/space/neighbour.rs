@@ -6,6 +6,7 @@ use crate::fixture::{Fixture, key, options, value};
 use std::path::Path;
 use std::time::Duration;
 use treering_lsm::base::clock::Clock;
+use treering_lsm::io::fault::Call;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{Db, Durability, Error, Keyspace, Options, ReadOptions, WriteOptions};
@@ -91,6 +92,35 @@ fn deletes_survive_restarts_and_power_cuts_while_the_disk_stays_full() {
     let fixture = Fixture::open(disk, "/db", &options());
     assert!((0..LossModel::ALL.len() as u64).all(|number| !has_key(&fixture.db, number)));
     assert!(has_key(&fixture.db, 100) && has_key(&fixture.db, FLUSHED_COUNT));
+}
+
+#[test]
+fn deletes_are_durable_after_a_failed_sync_and_a_restart() {
+    for file in [".wal", "MANIFEST"] {
+        let fixture = Fixture::new(&options());
+        let create = |name| fixture.db.create_keyspace(name, options().default_keyspace);
+        let keyspace = create("data").unwrap();
+        create("other").unwrap();
+        let put = |number, options| keyspace.put_with(&key(number), &[7; 5000], options);
+        let (buffered, sync) = (WriteOptions::default(), WriteOptions::sync());
+        (0..20).for_each(|number| put(number, &buffered).unwrap());
+        let is_sync =
+            move |call, path: &Path| call == Call::Sync && path.to_string_lossy().contains(file);
+        fixture.disk.fail_matching(is_sync, libc::EIO, true);
+        assert!(put(20, &sync).and_then(|()| create("failed")).is_err());
+
+        let disk = fixture.disk.after_kill();
+        take_all_space(&disk);
+        let fixture = Fixture::open(disk, "/db", &options());
+        fixture.disk.set_free_bytes(Some(0));
+        assert!(!fixture.db.health().accepts_writes());
+        data(&fixture.db).delete_with(&key(0), &sync).unwrap();
+        fixture.db.drop_keyspace("other").unwrap();
+        let disk = fixture.disk.after_power_cut(0, LossModel::DropAll);
+        disk.set_free_bytes(None);
+        let db = &Fixture::open(disk, "/db", &options()).db;
+        assert!(!has_key(db, 0) && has_key(db, 19) && db.keyspace("other").is_err(), "{file}");
+    }
 }
 
 #[test]
