@@ -156,11 +156,14 @@ impl ManifestWriter {
         }
         let mode = OpenMode { write: true, ..OpenMode::READ };
         let file = disk.open(&path, mode).context("open", &path)?;
-        // Truncating would give up the reserved space. The records are written again, because after
-        // a failed sync they may be only in the page cache.
+        // Truncating would give up the reserved space.
         bytes[end as usize..].fill(0);
-        io::write_full(&*file, 0, &bytes, false).context("write", &path)?;
+        // Without a mark, the last sync may have failed and left records only in the page cache.
+        let from = if end > position.end { end } else { 0 };
+        io::write_full(&*file, from, &bytes[from as usize..], false).context("write", &path)?;
         file.sync_data().context("sync", &path)?;
+        // The mark itself may not be durable, so the next edit replaces it.
+        let end = position.end;
         bytes.truncate(end as usize);
         let mirror = has_mirror(version).then(|| Mirror::open(&**disk, directory, number, bytes));
         let (offset, durable_length, mirror) = (end, end, mirror.flatten());

@@ -69,7 +69,8 @@ pub(crate) fn start(
 
 /// Syncs data that a killed process left in the page cache. As after an ordinary recovery, a power
 /// failure then cannot lose anything that a reader has seen. Returns false if a sync has failed for
-/// lack of space, which some file systems need for it. Only unsynced writes are at risk then.
+/// lack of space, which some file systems need for it. Only unsynced writes are at risk then. Pages
+/// whose earlier sync has failed become durable only when their file is resumed.
 fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<bool> {
     let check_sync = |path: &Path, result: std::io::Result<()>| match result.context("sync", path) {
         Err(Error::NoSpace { .. }) => Ok(false),

@@ -45,7 +45,7 @@ impl VersionSet {
 
     /// Durably applies `edit` by writing a new manifest with file number `number` and making it
     /// current. The new manifest starts with a snapshot of the resulting state. This is the only
-    /// way to raise the format version. The new mirror is empty until the next edit.
+    /// way to raise the format version. The new mirror is empty until `sync_mirror` or an edit.
     ///
     /// # Errors
     /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits

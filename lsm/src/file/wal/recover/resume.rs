@@ -32,7 +32,7 @@ const WRITE: OpenMode = OpenMode { write: true, ..OpenMode::READ };
 
 impl Wal {
     /// Opens the WAL at `start`, which was `recovered` and has been synced, for further appends.
-    /// Returns `None` if it has no ring buffer file, or a segment is unreadable.
+    /// Returns `None` if it has no ring buffer file, or a segment or record is unreadable.
     ///
     /// # Errors
     /// Fails if a file cannot be read or written. The recovered records remain intact.
@@ -125,7 +125,7 @@ impl FragmentReader {
                 lsn = first.frame + fragment.payload.end as u64;
                 is_sealed = fragment.kind == FragmentKind::Seal;
             }
-            if lsn > self.durable_lsn {
+            if lsn > self.durable_lsn || !matches!(first.copy, FrameCopy::Segment) {
                 self.rewrite_run(first.copy, run_start..lsn, ring_file)?;
             }
             if is_sealed || frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
