@@ -63,7 +63,11 @@ impl DbInner {
         let keyspace_versions = versions.versions();
         self.current.update(|read_state| build_read_state(read_state, keyspace_versions));
         self.update_write_throttle(versions);
-        if versions.needs_rewrite(self.space.manifest_spare_bytes()) {
+        // The inputs of a compaction still take space here, so a later edit may find more room.
+        let free_bytes = || self.environment.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
+        if versions.needs_rewrite(self.space.manifest_spare_bytes())
+            && versions.rewrite_fits(free_bytes())
+        {
             match self.rewrite_manifest(versions, None) {
                 // The edit is already durable, so its job has succeeded.
                 Err(Error::NoSpace { .. }) => {}

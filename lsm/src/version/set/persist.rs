@@ -1,6 +1,7 @@
 //! Writes the edits and the snapshots of a [`VersionSet`] to the manifest.
 
 use super::VersionSet;
+use crate::base::disk_blocks::DISK_BLOCK_BYTES;
 use crate::base::error::{Error, Result};
 use crate::base::format_version::FormatVersion;
 use crate::base::key::FileNumber;
@@ -41,6 +42,16 @@ impl VersionSet {
     /// `spare_bytes` for it, that is earlier.
     pub fn needs_rewrite(&self, spare_bytes: u64) -> bool {
         self.manifest_bytes() > manifest::rewrite_bytes(self.snapshot_bytes, spare_bytes)
+    }
+
+    /// Returns true if a new manifest and a new `CURRENT` fit in `free_bytes`.
+    pub(crate) fn rewrite_fits(&self, free_bytes: u64) -> bool {
+        let fits = |bytes| bytes + 3 * DISK_BLOCK_BYTES + manifest::RESERVED_BYTES <= free_bytes;
+        fits(self.manifest_bytes()) || {
+            let mut snapshot = Vec::new();
+            self.snapshot().encode(&mut snapshot);
+            fits(snapshot.len() as u64)
+        }
     }
 
     /// Durably applies `edit` by writing a new manifest with file number `number` and making it
