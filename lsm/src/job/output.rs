@@ -132,6 +132,11 @@ impl<'a> Output<'a> {
         self.blobs.meter.is_some()
     }
 
+    /// Returns true if the meter, if any, has room for `bytes` that the job need not write.
+    pub(super) fn admit_optional(&self, bytes: u64) -> bool {
+        self.blobs.meter.as_ref().is_none_or(|meter| meter.admit_optional(bytes))
+    }
+
     /// Sets whether blocks are inserted into the block cache as they are written.
     pub fn warm_cache(mut self, warm_cache: bool) -> Output<'a> {
         self.warm_cache = warm_cache;

@@ -127,8 +127,10 @@ pub fn rewrite(
                 None
             }
             Verdict::MergeBase if tag.is_blob_pointer() => {
-                // Without the base, which is corrupt, the operands are written as they are.
-                let base = blobs.read(key, value)?;
+                // The old value keeps its space until its blob file is collected. If there is no
+                // room for the new one, or the base is corrupt, the operands are kept.
+                let has_room = output.admit_optional(stored_bytes(tag, value));
+                let base = if has_room { blobs.read(key, value)? } else { None };
                 let base = base.as_ref().map(|base| Some(base.as_value()));
                 let is_merged =
                     finish_operands(retain, output, stats, &mut operands, filter, key, base)?;

@@ -89,13 +89,26 @@ pub(crate) struct CompactionSpace {
 struct CompactionUsage {
     reserved_bytes: u64,
     written_bytes: u64,
+    /// The optional writes that have been admitted.
+    optional_bytes: u64,
     has_overflowed: bool,
 }
 
 impl CompactionSpace {
     /// Records that the files written so far have been removed.
     pub(crate) fn restart(&self) {
-        self.usage.lock().written_bytes = 0;
+        let mut usage = self.usage.lock();
+        (usage.written_bytes, usage.optional_bytes) = (0, 0);
+    }
+
+    /// Returns true if the output may grow to `bytes`, which exceed the steady size.
+    fn may_grow_to(&self, usage: &CompactionUsage, bytes: u64) -> bool {
+        let accounts = &self.accounts;
+        // The inputs are freed at the end, and restore that much of the reserve.
+        let kept_bytes = accounts.kept_bytes.load(Ordering::Relaxed);
+        let other_bytes = accounts.compaction_bytes.load(Ordering::Relaxed) - usage.reserved_bytes;
+        other_bytes + bytes + kept_bytes.saturating_sub(self.steady_bytes)
+            <= accounts.compaction_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Returns the size that the output would have reached, if that was refused.
@@ -111,19 +124,20 @@ impl SpaceMeter for CompactionSpace {
         usage.written_bytes += bytes;
         let extra_bytes = usage.written_bytes.saturating_sub(usage.reserved_bytes);
         if usage.written_bytes > self.steady_bytes {
-            // The inputs are freed at the end, and restore that much of the reserve.
-            let kept_bytes = accounts.kept_bytes.load(Ordering::Relaxed);
-            let other_bytes =
-                accounts.compaction_bytes.load(Ordering::Relaxed) - usage.reserved_bytes;
-            usage.has_overflowed |=
-                other_bytes + usage.written_bytes + kept_bytes.saturating_sub(self.steady_bytes)
-                    > accounts.compaction_bytes_max.load(Ordering::Relaxed);
+            usage.has_overflowed |= !self.may_grow_to(&usage, usage.written_bytes);
         }
         if !usage.has_overflowed {
             usage.reserved_bytes += extra_bytes;
             accounts.compaction_bytes.fetch_add(extra_bytes, Ordering::Relaxed);
         }
         !usage.has_overflowed
+    }
+
+    fn admit_optional(&self, bytes: u64) -> bool {
+        let mut usage = self.usage.lock();
+        let fits = self.may_grow_to(&usage, self.steady_bytes + usage.optional_bytes + bytes);
+        usage.optional_bytes += if fits { bytes } else { 0 };
+        fits
     }
 }
 

@@ -25,6 +25,9 @@ const _: () = assert!(BUFFER_BYTES.is_multiple_of(IO_ALIGN));
 pub trait SpaceMeter: std::fmt::Debug + Send + Sync {
     /// Counts `bytes` that are about to be written. Returns false if there is no room for them.
     fn charge(&self, bytes: u64) -> bool;
+
+    /// Returns true, and counts them, if the job has room for `bytes` that it need not write.
+    fn admit_optional(&self, bytes: u64) -> bool;
 }
 
 /// Appends to a new file. Used for tables, change files and file copies.

@@ -95,3 +95,39 @@ fn a_compaction_filter_that_enlarges_values_stays_within_the_quota() {
         fixture
     });
 }
+
+/// Keeps the value, so that a merge rewrites it at the same size.
+#[derive(Debug)]
+struct Touch;
+
+impl MergeOperator for Touch {
+    fn name(&self) -> &str {
+        "touch"
+    }
+
+    fn merge(&self, _: &[u8], value: Option<&[u8]>, _: &[&[u8]]) -> Result<Vec<u8>, String> {
+        Ok(value.unwrap_or_default().to_vec())
+    }
+}
+
+#[test]
+fn operands_on_large_values_do_not_keep_deletes_from_freeing_space() {
+    let mut options = Options::default();
+    options.disk_quota = Some(QUOTA);
+    options.merge_operators.push(Arc::new(Touch));
+    options.default_keyspace.merge_operator = Some("touch".to_owned());
+    let fixture = Fixture::new(&options);
+    let keyspace = fixture.db.default_keyspace();
+    let scattered = |number: u64| key(number * 7919 % 2000);
+    fixture.fill((0..1000).map(|number| number * 7919 % 2000), 10_000);
+    let snapshot = fixture.db.snapshot();
+    write_up_to(1000, |number| keyspace.merge(&scattered(number), b""));
+    fixture.db.compact().unwrap();
+    write_up_to(1000, |number| keyspace.put(&scattered(1000 + number), &value(number, 10_000)));
+    drop(snapshot);
+    for number in (0..2000).step_by(100) {
+        keyspace.delete_range(key(number)..key(number + 50)).unwrap();
+    }
+    fixture.idle();
+    assert!(fixture.db.put(b"new", b"").is_ok(), "{}", fixture.db.stats());
+}
