@@ -216,7 +216,12 @@ impl<'a> Picker<'a> {
         output_level: usize,
         inputs: Inputs,
     ) -> Option<CompactionPlan> {
-        if can_trivially_move(self.version, level, output_level, &inputs, &self.options) {
+        // Only a merge returns the space of tombstones to the deletes that wait for it.
+        let must_merge = self.context.effort == Effort::Exhaustive
+            && inputs.iter().any(|(_, table)| table.info().tombstone_count > 0);
+        if !must_merge
+            && can_trivially_move(self.version, level, output_level, &inputs, &self.options)
+        {
             return self.fit(self.plan(output_level, inputs, CompactionAction::TrivialMove));
         }
         let extended =

@@ -19,6 +19,9 @@ impl Picker<'_> {
     /// Estimates the disk space that `plan` takes while it runs.
     pub fn output_bytes(&self, plan: &CompactionPlan) -> u64 {
         let has_snapshots = self.context.oldest_snapshot < SEQUENCE_MAX;
+        if !has_snapshots && plan.has_only_obsolete_tombstones() {
+            return 0;
+        }
         plan.output_bytes(has_snapshots || !self.context.room.trusts_estimates) + plan.edit_bytes()
     }
 

@@ -56,7 +56,7 @@ impl Picker<'_> {
             .filter(|(level, table)| (1..LEVEL_COUNT - 1).contains(level) && !table.is_busy());
         let sorted = upper_tables.map(|(level, table)| {
             let merged = version.tables_below(level, table).chain([table]);
-            (reclaim::may_hide(version, level, table), self.weight(merged), level, table)
+            (self.may_free(level, table), self.weight(merged), level, table)
         });
         let hiding = self.level0_yield().into_iter().chain(sorted).filter_map(
             |(hidden_bytes, cost, level, table)| {
@@ -77,12 +77,19 @@ impl Picker<'_> {
         })
     }
 
+    /// Returns what pushing down `table` may free. Even tombstones that hide nothing hold the share
+    /// of the deletes.
+    fn may_free(&self, level: usize, table: &Table) -> u64 {
+        let has_waiting_deletes = self.context.effort == reclaim::Effort::Exhaustive;
+        reclaim::may_hide(self.version, level, table)
+            + u64::from(has_waiting_deletes) * table.info().tombstone_count
+    }
+
     /// Returns the data that L0 may hide, the cost of freeing it, the level and one of its tables.
     fn level0_yield(&self) -> Option<(u64, u64, usize, &Arc<Table>)> {
         let (version, level0) = (self.version, self.version.level(0));
         let (smallest, largest) = key_range_of(level0.tables().iter())?;
-        let hidden_bytes: u64 =
-            level0.tables().iter().map(|table| reclaim::may_hide(version, 0, table)).sum();
+        let hidden_bytes: u64 = level0.tables().iter().map(|table| self.may_free(0, table)).sum();
         // Deletes often concern few tables of the last level, which only shows once they have left
         // L0.
         let deepest_level =

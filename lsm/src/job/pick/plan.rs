@@ -109,11 +109,23 @@ impl CompactionPlan {
         2 * (bytes - bytes % DISK_BLOCK_BYTES)
     }
 
-    /// Returns true if the compaction is expected to leave as many tables, and to free far less
-    /// than it adds to the manifest.
+    /// Returns true if the compaction is expected to leave as many tables and tombstones, and to
+    /// free far less than it adds to the manifest.
     pub(crate) fn frees_nothing(&self) -> bool {
-        self.output_count() >= self.inputs.len() as u64
+        let drops_tombstones = self.action == CompactionAction::Merge
+            && self.inputs.iter().any(|(_, table)| table.info().tombstone_count > 0)
+            && self.is_bottommost();
+        !drops_tombstones
+            && self.output_count() >= self.inputs.len() as u64
             && self.output_bytes(true) - self.output_bytes(false) <= self.edit_bytes() / 4
+    }
+
+    /// Returns true if this merge reads only tombstones, and there is nothing for them to hide.
+    pub(crate) fn has_only_obsolete_tombstones(&self) -> bool {
+        let mut infos = self.inputs.iter().map(|(_, table)| table.info());
+        self.action == CompactionAction::Merge
+            && infos.all(|info| info.tombstone_count == info.entry_count)
+            && self.is_bottommost()
     }
 
     /// Estimates the number of output tables.

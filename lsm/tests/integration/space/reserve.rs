@@ -304,3 +304,18 @@ fn applied_range_deletes_leave_the_manifest() {
     fixture.db.compact().unwrap();
     assert!(manifest_bytes() < 20_000, "{} bytes", manifest_bytes());
 }
+
+#[test]
+fn tombstones_of_long_keys_cannot_exhaust_the_reserve() {
+    let options = Options::default();
+    let fixture = open_on_disk_of(16 * MIB, &options);
+    let create = |index| fixture.db.create_keyspace(&format!("{index}"), Default::default());
+    let keyspaces: Vec<_> = (0..30).map(|index| create(index).unwrap()).collect();
+    (0..).take_while(|n| fixture.db.put(&key(*n), &value(*n, 10_000)).is_ok()).for_each(drop);
+    for (number, keyspace) in (0..).zip(&keyspaces) {
+        let result = keyspace.delete(&value(number, 1 << 16));
+        assert!(matches!(result, Ok(()) | Err(Error::NoSpace { .. })), "{result:?}");
+        fixture.idle();
+    }
+    assert!(fixture.db.delete(&[7; 16 << 10]).is_ok(), "{}", fixture.db.stats());
+}
