@@ -7,9 +7,9 @@
 //! A file is chosen if enough of it is garbage. Relocating some of its values only adds to its
 //! garbage, so it stays chosen until it is gone, and the collector needs no state.
 
+use crate::base::disk_blocks::allocated_blob_bytes;
 use crate::format::table_info::TableInfo;
 use crate::job::reclaim::Effort;
-use crate::job::space::DISK_BLOCK_BYTES;
 use crate::version::blob_files::BlobUsage;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -51,11 +51,11 @@ impl<'a> Collection<'a> {
             usage.garbage_bytes() * 100
                 >= (usage.file.file_bytes() * effort_for(usage).blob_percent()).max(1)
         };
-        let due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
+        let mut due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
         let garbage_bytes: u64 = due.iter().map(|usage| usage.garbage_bytes()).sum();
         let files = due.iter().map(|usage| usage.file.number().0).collect();
         let mut collection = Collection { version, files, file_bytes };
-        let (table_count, table_bytes) = collection.rewritten_tables();
+        let table_bytes = collection.rewritten_table_bytes();
         let is_worthwhile = match due.iter().find_map(|usage| effort_for(usage).rewrite_percent()) {
             Some(percent) => garbage_bytes * 100 >= table_bytes * percent,
             None => {
@@ -63,11 +63,11 @@ impl<'a> Collection<'a> {
                     && garbage_bytes * 100 >= all_files.file_bytes() * YIELD_PERCENT_MIN
             }
         };
-        // Each rewrite creates a blob file, which leaves half of a disk block unused on average.
-        let unused_bytes = table_count.saturating_sub(due.len() as u64) * DISK_BLOCK_BYTES / 2;
-        let takes_space = effort.is_urgent() && garbage_bytes < unused_bytes;
-        collection.files =
-            if is_worthwhile && !takes_space { batch(due, spare_bytes) } else { Vec::new() };
+        collection.files = if is_worthwhile { batch(due.clone(), spare_bytes) } else { Vec::new() };
+        while effort.is_urgent() && collection.takes_space() {
+            due.retain(|usage| collection.files.binary_search(&usage.file.number().0).is_err());
+            collection.files = batch(due.clone(), spare_bytes);
+        }
         // The intact values leave a corrupt file, so that it disappears with the corrupt ones.
         let corrupt_files =
             all_files.files().iter().filter(|usage| usage.file.reader_if_corrupt().is_some());
@@ -77,14 +77,29 @@ impl<'a> Collection<'a> {
         collection
     }
 
-    /// Returns the number and the size of the tables that refer to the chosen files.
-    fn rewritten_tables(&self) -> (u64, u64) {
+    /// Returns the size of the tables that refer to the chosen files.
+    fn rewritten_table_bytes(&self) -> u64 {
         if self.files.is_empty() {
-            return (0, 0);
+            return 0;
         }
-        let tables = self.version.levels().iter().flat_map(|level| level.tables());
-        let rewritten = tables.filter(|table| self.holds_chosen_file(table));
-        rewritten.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.info().file_bytes))
+        let rewritten = self.version.tables().filter(|(_, table)| self.holds_chosen_file(table));
+        rewritten.map(|(_, table)| table.info().file_bytes).sum()
+    }
+
+    /// Returns true if the chosen files take fewer disk blocks than their replacements would. Each
+    /// table that refers to them gets a new file.
+    fn takes_space(&self) -> bool {
+        if self.files.is_empty() {
+            return false;
+        }
+        let new_files = self.version.tables().map(|(_, table)| {
+            let references = table.info().blob_references.iter();
+            let relocated = references.filter(|it| self.files.binary_search(&it.number).is_ok());
+            allocated_blob_bytes(relocated.map(|reference| reference.bytes).sum())
+        });
+        let old_files = self.files.iter().filter_map(|it| self.version.blob_files().get(*it));
+        let old_bytes = old_files.map(|usage| allocated_blob_bytes(usage.file.file_bytes()));
+        new_files.sum::<u64>() > old_bytes.sum()
     }
 
     fn is_stuck(&self, table: &Table, file: u64) -> bool {
