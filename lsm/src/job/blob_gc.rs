@@ -5,9 +5,11 @@
 //! also puts their values in key order, which helps scans.
 //!
 //! A file is chosen if enough of it is garbage. Relocating some of its values only adds to its
-//! garbage, so it stays chosen until it is gone, and the collector needs no state.
+//! garbage, so it stays due until it is gone, and the collector needs no state. When space is
+//! short, a due file waits if its replacements would take more disk blocks.
 
 use crate::base::disk_blocks::allocated_blob_bytes;
+use crate::format::blob::HEADER_BYTES;
 use crate::format::table_info::TableInfo;
 use crate::job::reclaim::Effort;
 use crate::version::blob_files::BlobUsage;
@@ -51,7 +53,7 @@ impl<'a> Collection<'a> {
             usage.garbage_bytes() * 100
                 >= (usage.file.file_bytes() * effort_for(usage).blob_percent()).max(1)
         };
-        let mut due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
+        let due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
         let garbage_bytes: u64 = due.iter().map(|usage| usage.garbage_bytes()).sum();
         let files = due.iter().map(|usage| usage.file.number().0).collect();
         let mut collection = Collection { version, files, file_bytes };
@@ -64,9 +66,8 @@ impl<'a> Collection<'a> {
             }
         };
         collection.files = if is_worthwhile { batch(due.clone(), spare_bytes) } else { Vec::new() };
-        while effort.is_urgent() && collection.takes_space() {
-            due.retain(|usage| collection.files.binary_search(&usage.file.number().0).is_err());
-            collection.files = batch(due.clone(), spare_bytes);
+        if effort.is_urgent() && collection.takes_space() {
+            collection.files = batch(freeing_alone(version, due), spare_bytes);
         }
         // The intact values leave a corrupt file, so that it disappears with the corrupt ones.
         let corrupt_files =
@@ -95,7 +96,7 @@ impl<'a> Collection<'a> {
         let new_files = self.version.tables().map(|(_, table)| {
             let references = table.info().blob_references.iter();
             let relocated = references.filter(|it| self.files.binary_search(&it.number).is_ok());
-            allocated_blob_bytes(relocated.map(|reference| reference.bytes).sum())
+            relocated_file_bytes(relocated.map(|reference| reference.bytes).sum())
         });
         let old_files = self.files.iter().filter_map(|it| self.version.blob_files().get(*it));
         let old_bytes = old_files.map(|usage| allocated_blob_bytes(usage.file.file_bytes()));
@@ -147,6 +148,25 @@ impl<'a> Collection<'a> {
         }
         files
     }
+}
+
+/// Returns the disk space of a new file for values of `bytes`, if there are any.
+fn relocated_file_bytes(bytes: u64) -> u64 {
+    if bytes == 0 { 0 } else { allocated_blob_bytes(HEADER_BYTES as u64 + bytes) }
+}
+
+/// Returns those `files` whose collection frees a disk block even if no other file is chosen.
+/// `files` must be in ascending order.
+fn freeing_alone<'a>(version: &Version, files: Vec<&'a BlobUsage>) -> Vec<&'a BlobUsage> {
+    let mut new_bytes = vec![0; files.len()];
+    for reference in version.tables().flat_map(|(_, table)| &table.info().blob_references) {
+        if let Ok(index) = files.binary_search_by_key(&reference.number, |it| it.file.number().0) {
+            new_bytes[index] += relocated_file_bytes(reference.bytes);
+        }
+    }
+    let files = files.into_iter().zip(new_bytes);
+    let freeing = files.filter(|(it, bytes)| *bytes < allocated_blob_bytes(it.file.file_bytes()));
+    freeing.map(|(usage, _)| usage).collect()
 }
 
 /// Returns the files behind all but the largest references of a table.

@@ -172,6 +172,7 @@ impl<'a> Picker<'a> {
         CompactionPlan {
             keyspace: self.keyspace,
             output_level,
+            is_unpinned: inputs.iter().all(|(_, table)| self.is_unpinned(table)),
             inputs,
             action,
             relocated_files,
@@ -179,6 +180,11 @@ impl<'a> Picker<'a> {
             version: Arc::clone(self.version),
             options,
         }
+    }
+
+    /// Returns true if no snapshot is older than an entry of `table`.
+    fn is_unpinned(&self, table: &Table) -> bool {
+        table.info().sequence_max <= self.context.oldest_snapshot
     }
 
     fn base_level(&self) -> usize {
@@ -216,9 +222,7 @@ impl<'a> Picker<'a> {
         output_level: usize,
         inputs: Inputs,
     ) -> Option<CompactionPlan> {
-        // Only a merge returns the space of tombstones to the deletes that wait for it.
-        let must_merge = self.context.effort == Effort::Exhaustive
-            && inputs.iter().any(|(_, table)| table.info().tombstone_count > 0);
+        let must_merge = inputs.iter().any(|(_, table)| self.blocking_tombstone_count(table) > 0);
         if !must_merge
             && can_trivially_move(self.version, level, output_level, &inputs, &self.options)
         {

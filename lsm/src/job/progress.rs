@@ -8,8 +8,9 @@
 //!    tombstones, hidden data, lack of space or a manual compaction.
 //! 2. **Entries in tables that are ingested, or have range tombstones to apply or versions for
 //!    released snapshots.** No rewrite yields such a table, because the picker and the job use the
-//!    same list of snapshots.
-//! 3. **Entries minus the tables that [end at a split](record_splits).** Any rewrite with several
+//!    same list of snapshots. The same holds for tombstones in the last level: a rewrite that drops
+//!    no entry [marks](record_rewrite) those that it has kept.
+//! 3. **Entries minus the tables that [end at a split](record_rewrite).** Any rewrite with several
 //!    outputs reduces it, such as one that divides a compaction to fit the disk. A split lapses
 //!    once free space has doubled the table size, which its option bounds.
 //! 4. **Bytes referenced in blob files that are corrupt, or not wholly used by one table.** Garbage
@@ -29,14 +30,16 @@
 //! batch of blob files. TTL expiry adds a range tombstone only for newly expired entries, and a
 //! flush needs a memtable with writes.
 
+use crate::base::limits::LEVEL_COUNT;
 use crate::job::pick::{CompactionAction, CompactionPlan};
 use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// Marks the outputs of `plan` that end where a rewrite within the level has split the same
-/// entries. A merge would only split them again. `version` is the result of the plan.
-pub(crate) fn record_splits(plan: &CompactionPlan, version: &Version) {
+/// entries. A merge would only split them again. Also marks those with tombstones that it could not
+/// drop. `version` is the result of the plan.
+pub(crate) fn record_rewrite(plan: &CompactionPlan, version: &Version) {
     let is_rewrite = plan.action == CompactionAction::Merge && plan.is_in_place();
     let Some((smallest, largest)) = plan.key_range().filter(|_| is_rewrite) else { return };
     let outputs: Vec<_> =
@@ -48,5 +51,8 @@ pub(crate) fn record_splits(plan: &CompactionPlan, version: &Version) {
         let keeps_split = plan.inputs.last().is_some_and(|(_, it)| it.ends_at_split(table_bytes));
         let split_tables = outputs.iter().rev().skip(usize::from(!keeps_split));
         split_tables.for_each(|table| table.record_split(table_bytes));
+        if plan.is_unpinned && plan.output_level == LEVEL_COUNT - 1 {
+            outputs.iter().for_each(|table| table.record_kept_tombstones());
+        }
     }
 }

@@ -122,6 +122,7 @@ pub struct Table {
     drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
     split_limit_bytes: AtomicU64,
+    keeps_tombstones: AtomicBool,
     growth_factor: AtomicU64,
     obsolete: AtomicBool,
     /// Opening the file has failed because it is corrupt.
@@ -151,6 +152,7 @@ impl Table {
             drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
             split_limit_bytes: AtomicU64::new(0),
+            keeps_tombstones: AtomicBool::new(false),
             growth_factor: AtomicU64::new(1),
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
@@ -348,6 +350,17 @@ impl Table {
     /// Returns true if a split was recorded, unless the limit has since doubled to `table_bytes`.
     pub(crate) fn ends_at_split(&self, table_bytes: u64) -> bool {
         table_bytes / 2 < self.split_limit_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records that a rewrite cannot drop the tombstones, such as those under operands that fail to
+    /// merge.
+    pub(crate) fn record_kept_tombstones(&self) {
+        self.keeps_tombstones.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the number of tombstones, or 0 after `record_kept_tombstones`.
+    pub(crate) fn droppable_tombstone_count(&self) -> u64 {
+        u64::from(!self.keeps_tombstones.load(Ordering::Relaxed)) * self.info.tombstone_count
     }
 
     /// Returns the oldest snapshot from which `tombstones` delete every entry of the table.

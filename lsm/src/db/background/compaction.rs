@@ -16,7 +16,7 @@ use crate::job::compact::{CompactionResult, compact};
 use crate::job::counters::JobStats;
 use crate::job::output::remove_files;
 use crate::job::pick::{CompactionAction, CompactionPlan};
-use crate::job::progress::record_splits;
+use crate::job::progress::record_rewrite;
 use crate::version::read_state::ReadState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,7 +200,7 @@ impl DbInner {
         let mut versions = self.versions.lock();
         self.install_locked(&mut versions, &edit, ReadState::with_versions)?;
         if let Some(keyspace) = versions.live_keyspace(id) {
-            record_splits(plan, &keyspace.version);
+            record_rewrite(plan, &keyspace.version);
         }
         drop((versions, snapshot_guard));
         self.job_counters.add(id, plan.output_level, &job_stats);

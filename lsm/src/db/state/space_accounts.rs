@@ -135,7 +135,8 @@ impl SpaceMeter for CompactionSpace {
 
     fn admit_optional(&self, bytes: u64) -> bool {
         let mut usage = self.usage.lock();
-        let fits = self.may_grow_to(&usage, self.steady_bytes + usage.optional_bytes + bytes);
+        // Half of the room is a margin for other jobs and writes, since nothing is reserved yet.
+        let fits = self.may_grow_to(&usage, self.steady_bytes + 2 * (usage.optional_bytes + bytes));
         usage.optional_bytes += if fits { bytes } else { 0 };
         fits
     }

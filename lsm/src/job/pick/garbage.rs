@@ -37,7 +37,8 @@ impl Picker<'_> {
     fn rewrite_wasteful_table(&self, percent: u64) -> Option<CompactionPlan> {
         let wasteful = self.version.tables().filter_map(|(level, table)| {
             let bytes =
-                reclaim::freed_by_rewrite(self.version, table, self.context.oldest_snapshot);
+                reclaim::freed_by_rewrite(self.version, table, self.context.oldest_snapshot)
+                    + u64::from(level == LEVEL_COUNT - 1) * self.blocking_tombstone_count(table);
             let freed_percent = bytes.saturating_mul(100) / table.info().file_bytes.max(1);
             (bytes > 0 && freed_percent >= percent).then_some((freed_percent, level, table))
         });
@@ -77,12 +78,17 @@ impl Picker<'_> {
         })
     }
 
-    /// Returns what pushing down `table` may free. Even tombstones that hide nothing hold the share
-    /// of the deletes.
+    /// Returns what pushing down `table` may free.
     fn may_free(&self, level: usize, table: &Table) -> u64 {
+        reclaim::may_hide(self.version, level, table) + self.blocking_tombstone_count(table)
+    }
+
+    /// Returns the tombstones of `table` that a merge must drop because deletes wait for space.
+    /// Even those that hide nothing hold the share of the deletes.
+    pub(super) fn blocking_tombstone_count(&self, table: &Table) -> u64 {
         let has_waiting_deletes = self.context.effort == reclaim::Effort::Exhaustive;
-        reclaim::may_hide(self.version, level, table)
-            + u64::from(has_waiting_deletes) * table.info().tombstone_count
+        u64::from(has_waiting_deletes && self.is_unpinned(table))
+            * table.droppable_tombstone_count()
     }
 
     /// Returns the data that L0 may hide, the cost of freeing it, the level and one of its tables.

@@ -39,6 +39,8 @@ pub struct CompactionPlan {
     pub relocated_files: Vec<u64>,
     /// If set, an output table overlaps at most this much of the level below it, and 1 more table.
     pub overlap_bytes_max: Option<u64>,
+    /// True if no snapshot is older than an entry of the inputs.
+    pub is_unpinned: bool,
     /// The version from which the plan was picked.
     pub version: Arc<Version>,
     /// The keyspace's options.
@@ -113,7 +115,8 @@ impl CompactionPlan {
     /// free far less than it adds to the manifest.
     pub(crate) fn frees_nothing(&self) -> bool {
         let drops_tombstones = self.action == CompactionAction::Merge
-            && self.inputs.iter().any(|(_, table)| table.info().tombstone_count > 0)
+            && self.is_unpinned
+            && self.inputs.iter().any(|(_, table)| table.droppable_tombstone_count() > 0)
             && self.is_bottommost();
         !drops_tombstones
             && self.output_count() >= self.inputs.len() as u64

@@ -6,7 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, OpenMode};
-use treering_lsm::{Error, IngestOptions, Options, SstFileWriter, WriteBatch, WriteOptions};
+use treering_lsm::{
+    Counter, Error, IngestOptions, KeyspaceOptions, Options, SstFileWriter, WriteBatch,
+    WriteOptions,
+};
 
 fn open_on_disk_of(capacity_bytes: u64, options: &Options) -> Fixture {
     let disk = SimDisk::new(1);
@@ -318,4 +321,35 @@ fn tombstones_of_long_keys_cannot_exhaust_the_reserve() {
         fixture.idle();
     }
     assert!(fixture.db.delete(&[7; 16 << 10]).is_ok(), "{}", fixture.db.stats());
+}
+
+#[test]
+fn tombstones_that_a_snapshot_took_to_the_last_level_cannot_exhaust_the_reserve() {
+    let fixture = open_on_disk_of(16 * MIB, &Options::default());
+    let keyspace = fixture.db.create_keyspace("tombstones", Default::default()).unwrap();
+    (0..).take_while(|n| fixture.db.put(&key(*n), &value(*n, 10_000)).is_ok()).for_each(drop);
+    let snapshot = fixture.db.snapshot();
+    let delete_absent_key = |number| keyspace.delete(&value(number, 1000));
+    let count = (0..5000).take_while(|number| delete_absent_key(*number).is_ok()).count() as u64;
+    assert!((10..5000).contains(&count), "{count}");
+    keyspace.compact_range(None).unwrap();
+    drop(snapshot);
+    fixture.idle();
+    (count..3 * count).for_each(|number| delete_absent_key(number).unwrap());
+}
+
+#[test]
+fn tombstones_under_operands_that_fail_to_merge_are_not_rewritten_for_ever() {
+    let fixture = open_on_disk_of(16 * MIB, &Options::default());
+    let mut options = KeyspaceOptions::default();
+    options.merge_operator = Some(Counter::NAME.to_owned());
+    let keyspace = fixture.db.create_keyspace("counters", options).unwrap();
+    keyspace.delete(b"key").unwrap();
+    keyspace.merge(b"key", b"not a number").unwrap();
+    fixture.db.compact().unwrap();
+    (0..).take_while(|n| fixture.db.put(&key(*n), &value(*n, 10_000)).is_ok()).for_each(drop);
+    let _snapshot = fixture.db.snapshot();
+    fixture.db.reset_stats();
+    assert!((0..5000).any(|number| fixture.db.delete(&value(number, 1000)).is_err()));
+    assert!(fixture.db.stats().compaction_count < 100, "{}", fixture.db.stats());
 }

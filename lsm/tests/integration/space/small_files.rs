@@ -1,7 +1,7 @@
 //! Frequent flushes do not accumulate small tables and blob files.
 
 use crate::fixture::{Fixture, MIB, key, value};
-use treering_lsm::Options;
+use treering_lsm::{Error, Options};
 
 fn file_count(fixture: &Fixture) -> usize {
     fixture.paths(".sst").len() + fixture.paths(".blob").len()
@@ -40,4 +40,31 @@ fn blob_files_count_against_the_memory_limit() {
     fixture.db.flush().unwrap();
     assert_eq!((fixture.paths(".sst").len(), fixture.paths(".blob").len()), (1, 200));
     assert!((200 * 400..MIB / 4).contains(&fixture.db.stats().table_metadata_bytes));
+}
+
+#[test]
+fn a_full_disk_does_not_split_a_tiny_blob_file_among_its_tables() {
+    let mut options = Options::default();
+    options.default_keyspace.blob_min_bytes = Some(100);
+    let fixture = Fixture::new(&options);
+    // One file of a block serves 20 tables. The other one has enough garbage to be collected.
+    fixture.fill((0..40).map(|number| number * 50), 100);
+    fixture.fill(2000..2400, 50_000);
+    let guard_keys = (1..=20).map(|number| key(number * 100));
+    fixture.db.default_keyspace().set_guard_keys(guard_keys).unwrap();
+    fixture.db.compact().unwrap();
+    (2000..2040)
+        .chain([0, 50, 100, 150])
+        .for_each(|number| fixture.db.delete(&key(number)).unwrap());
+    fixture.db.flush().unwrap();
+    let blob_files = fixture.paths(".blob");
+    assert!(blob_files.len() == 2 && fixture.paths(".sst").len() > 20, "{}", fixture.db.stats());
+
+    options.disk_quota = Some(22 * MIB);
+    let fixture = fixture.reopen(&options);
+    assert!(matches!(fixture.db.put(b"key", b""), Err(Error::NoSpace { .. })));
+    fixture.idle();
+    let is_kept = |path| fixture.paths(".blob").contains(path);
+    let kept: Vec<_> = blob_files.iter().map(is_kept).collect();
+    assert_eq!(kept, [true, false], "{}", fixture.db.stats());
 }
