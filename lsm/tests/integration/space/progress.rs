@@ -22,7 +22,7 @@ fn options() -> Options {
 
 /// Opens a database that fails to finish more than `count_max` tables, so that endless compactions
 /// fail the test instead of hanging it.
-fn open(options: &Options, count_max: u64) -> Fixture {
+pub(super) fn open(options: &Options, count_max: u64) -> Fixture {
     let (fixture, count) = (Fixture::new(options), AtomicU64::new(0));
     let is_excess = move |call, path: &_| {
         calls_on(Call::Sync, "sst")(call, path)

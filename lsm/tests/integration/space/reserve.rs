@@ -340,7 +340,8 @@ fn tombstones_that_a_snapshot_took_to_the_last_level_cannot_exhaust_the_reserve(
 
 #[test]
 fn tombstones_under_operands_that_fail_to_merge_are_not_rewritten_for_ever() {
-    let fixture = open_on_disk_of(16 * MIB, &Options::default());
+    let fixture = super::progress::open(&Options::default(), 1000);
+    fixture.disk.set_free_bytes(Some(16 * MIB));
     let mut options = KeyspaceOptions::default();
     options.merge_operator = Some(Counter::NAME.to_owned());
     let keyspace = fixture.db.create_keyspace("counters", options).unwrap();
