@@ -62,7 +62,7 @@ impl OperationHeader {
         OperationHeader::with_value(Kind::Put, keyspace, key, value)
     }
 
-    #[inline]
+    #[inline(always)]
     fn with_value(
         kind: Kind,
         keyspace: KeyspaceId,

@@ -216,6 +216,7 @@ struct WriterState {
 
 impl Arena {
     /// Returns the number of bytes allocated or reserved.
+    #[inline]
     pub fn used_bytes(&self) -> usize {
         self.writer.cursor.load(Ordering::Relaxed)
             + self.writer.reserved_bytes.load(Ordering::Relaxed)

@@ -136,12 +136,14 @@ impl Version {
     /// The samples are compared once per table, because merges of the tables below do not change
     /// the result. Those tables can be dropped, however, so their size is a bound.
     pub fn hidden_by(&self, level: usize, table: &Table) -> u64 {
-        match self.sampled_hidden_bytes(level, table) {
-            0 => 0,
-            bytes => {
-                bytes.min(self.tables_below(level, table).map(|it| it.info().total_bytes()).sum())
-            }
+        let hidden_bytes = self.sampled_hidden_bytes(level, table);
+        if hidden_bytes == 0 {
+            return 0;
         }
+        // Visiting all of them would compare the keys of every pair of L0 tables at each flush.
+        let mut sizes = self.tables_below(level, table).map(|it| it.info().total_bytes());
+        let sum_if_less = |sum, bytes| Some(sum + bytes).filter(|sum| *sum < hidden_bytes);
+        sizes.try_fold(0u64, sum_if_less).unwrap_or(hidden_bytes)
     }
 
     fn sampled_hidden_bytes(&self, level: usize, table: &Table) -> u64 {

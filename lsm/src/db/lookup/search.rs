@@ -26,7 +26,7 @@ const CANDIDATES_MAX: usize = 16;
 
 /// Searches the memtables from newest to oldest. Returns `None` if the search must continue in the
 /// tables.
-#[inline]
+#[inline(always)]
 pub(crate) fn search_memtables(
     read_state: &ReadState,
     keyspace: KeyspaceId,

@@ -359,6 +359,7 @@ impl Wal {
     }
 
     /// Returns the number of appended bytes that are not in a segment file yet.
+    #[inline]
     pub fn undrained_bytes(&self) -> u64 {
         self.appended_lsn().saturating_sub(self.drained.0.load(Ordering::Relaxed))
     }
