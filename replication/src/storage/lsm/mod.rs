@@ -283,7 +283,7 @@ impl LsmStore {
                 Extent::Whole | Extent::Bounded(_) => keyspace.get_async(key, &options),
                 Extent::Inline => keyspace.inline_only().get_async(key, &options),
             };
-            return Ok(poll_once(value, |value| Ok(smallvec![value?.map(Bytes::from_owner)])));
+            return Ok(poll_read(value, |value| Ok(smallvec![value?.map(Bytes::from_owner)])));
         }
         if let Extent::Inline = extent
             && page::are_all_absent(&keyspace, column_family, keys)
@@ -300,14 +300,14 @@ impl LsmStore {
                 bytes_max,
                 has_blobs,
             );
-            return Ok(poll_once(Box::pin(values), |values| values));
+            return Ok(poll_read(Box::pin(values), |values| values));
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let values = Box::pin(match extent {
             Extent::Whole | Extent::Bounded(_) => keyspace.multi_get_async(&keys, &options),
             Extent::Inline => keyspace.inline_only().multi_get_async(&keys, &options),
         });
-        Ok(poll_once(values, |values| {
+        Ok(poll_read(values, |values| {
             values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner))).collect()
         }))
     }
@@ -422,16 +422,21 @@ fn is_sync(request: &StoreRequest) -> bool {
     matches!(request, StoreRequest::Write { changes, is_synced: true } if changes.is_empty())
 }
 
-/// Polls a read once. Only a read that waits for the disk is moved to the heap.
-fn poll_once<F: Future + Send + Unpin + 'static>(
+/// Completes a read of cached data. Only a read that waits for the disk is moved to the heap.
+fn poll_read<F: Future + Send + Unpin + 'static>(
     mut read: F,
     to_values: impl FnOnce(F::Output) -> Result<Values, Error> + Send + 'static,
 ) -> Progress {
     let respond = move |output| to_values(output).map(StoreResponse::Values).map_err(store_error);
-    match Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(output) => Progress::Done(respond(output)),
-        Poll::Pending => Progress::Reading(Box::pin(async move { respond(read.await) })),
+    // Now and then the engine yields once before it returns a result that it already has.
+    for _ in 0..2 {
+        if let Poll::Ready(output) =
+            Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop()))
+        {
+            return Progress::Done(respond(output));
+        }
     }
+    Progress::Reading(Box::pin(async move { respond(read.await) }))
 }
 
 fn failed_progress(error: Error) -> Progress {
