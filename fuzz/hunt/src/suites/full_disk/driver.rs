@@ -337,6 +337,7 @@ impl<'a> Driver<'a> {
     /// Opens a snapshot or a cursor.
     pub(super) fn add_pin(&mut self) -> Result<(), Stop> {
         let is_snapshot = self.random.one_in(2);
+        self.volume.begin_call()?;
         let result = Pin::new(self.db(), &self.model, is_snapshot);
         let pin = self.outcome("opening a reader", result)?;
         self.pins.extend(pin);

@@ -28,8 +28,8 @@ pub(super) struct Volume {
     excused_fault_count: u64,
     /// The index of the I/O call at which the next crash is scheduled.
     crash_index: u64,
-    /// The index at which the current call of the database counts as endless.
-    deadline_index: u64,
+    /// True if the power cut that the disk awaits ends an endless call, and is not a crash.
+    is_cut_a_deadline: bool,
     /// True while the other program may hold a part of the reserve.
     is_reserve_taken: bool,
 }
@@ -52,7 +52,7 @@ impl Volume {
             is_shared: config.has_other_program,
             excused_fault_count: 0,
             crash_index: u64::MAX,
-            deadline_index: u64::MAX,
+            is_cut_a_deadline: false,
             is_reserve_taken: false,
         })
     }
@@ -68,14 +68,18 @@ impl Volume {
 
     /// Prepares a call of the database. If it is endless, a power cut ends it.
     pub(super) fn begin_call(&mut self) -> Result<(), Stop> {
-        self.deadline_index = self.disk.io_count() + CALL_IO_COUNT_MAX;
-        self.disk.cut_power_at(self.crash_index.min(self.deadline_index));
-        if self.disk.power_is_cut() { Err(Stop::Crashed) } else { Ok(()) }
+        let deadline_index = self.disk.io_count() + CALL_IO_COUNT_MAX;
+        self.disk.cut_power_at(self.crash_index.min(deadline_index));
+        if self.disk.power_is_cut() {
+            return Err(Stop::Crashed);
+        }
+        self.is_cut_a_deadline = deadline_index < self.crash_index;
+        Ok(())
     }
 
     /// Checks that the call has ended by itself.
     pub(super) fn end_call(&self) -> Result<(), TestFailure> {
-        match self.disk.power_is_cut() && self.deadline_index < self.crash_index {
+        match self.disk.power_is_cut() && self.is_cut_a_deadline {
             true => Err(format!("the work has not ended after {CALL_IO_COUNT_MAX} I/O calls")),
             false => Ok(()),
         }
