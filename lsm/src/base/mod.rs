@@ -28,4 +28,4 @@ pub mod shared_resources;
 pub mod slice;
 pub mod sync;
 pub(crate) mod thread_cache;
-pub(crate) mod yielding;
+pub mod yielding;

@@ -5,12 +5,12 @@ use std::cell::Cell;
 
 /// A future yields after this much work, which takes about 0.1 ms. Work is measured in the bytes
 /// that are loaded or copied, and each entry adds [`ENTRY_WORK_BYTES`].
-const YIELD_WORK_BYTES: usize = 256 << 10;
+const YIELD_WORK_BYTES: isize = 256 << 10;
 const ENTRY_WORK_BYTES: usize = 1 << 10;
 
 thread_local! {
     /// The work that gets and writes have done on this thread since one of them yielded.
-    static WORK_BYTES: Cell<usize> = const { Cell::new(0) };
+    static WORK_BYTES: Cell<isize> = const { Cell::new(0) };
 }
 
 /// Counts an operation that has completed on the calling thread. Returns true if its future must
@@ -28,5 +28,19 @@ pub(crate) fn must_yield(entry_count: usize, bytes: usize) -> bool {
 /// Records work that is done before the next call of [`must_yield`].
 #[inline]
 pub(crate) fn add_work(entry_count: usize, bytes: usize) {
-    WORK_BYTES.set(WORK_BYTES.get() + entry_count * ENTRY_WORK_BYTES + bytes);
+    WORK_BYTES.set(WORK_BYTES.get() + (entry_count * ENTRY_WORK_BYTES + bytes) as isize);
+}
+
+/// Runs `operation` so that the gets and writes which it starts do not yield. The caller must bound
+/// its work.
+#[inline]
+pub fn without_yields<T>(operation: impl FnOnce() -> T) -> T {
+    struct Restore(isize);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            WORK_BYTES.set(self.0);
+        }
+    }
+    let _restore = Restore(WORK_BYTES.replace(isize::MIN));
+    operation()
 }

@@ -101,6 +101,17 @@ impl TableInfo {
         (share * self.total_bytes() as f64) as u64
     }
 
+    /// Returns true if no snapshot is older than an entry of the table.
+    pub(crate) fn is_unpinned(&self, oldest_snapshot: SequenceNumber) -> bool {
+        self.sequence_max <= oldest_snapshot
+    }
+
+    /// Returns the size of the records that the table points to in `files`, which is sorted.
+    pub(crate) fn bytes_in(&self, files: &[u64]) -> u64 {
+        let references = self.blob_references.iter();
+        references.filter(|it| files.binary_search(&it.number).is_ok()).map(|it| it.bytes).sum()
+    }
+
     /// Returns true if the table points into blob file `number`.
     pub fn refers_to(&self, number: u64) -> bool {
         self.blob_references.binary_search_by_key(&number, |reference| reference.number).is_ok()

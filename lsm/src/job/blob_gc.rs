@@ -65,8 +65,9 @@ impl<'a> Collection<'a> {
                     && garbage_bytes * 100 >= all_files.file_bytes() * YIELD_PERCENT_MIN
             }
         };
-        collection.files = if is_worthwhile { batch(due.clone(), spare_bytes) } else { Vec::new() };
+        collection.files = if is_worthwhile { batch(due, spare_bytes) } else { Vec::new() };
         if effort.is_urgent() && collection.takes_space() {
+            let due = all_files.files().iter().filter(is_due).collect();
             collection.files = batch(freeing_alone(version, due), spare_bytes);
         }
         // The intact values leave a corrupt file, so that it disappears with the corrupt ones.
@@ -93,11 +94,10 @@ impl<'a> Collection<'a> {
         if self.files.is_empty() {
             return false;
         }
-        let new_files = self.version.tables().map(|(_, table)| {
-            let references = table.info().blob_references.iter();
-            let relocated = references.filter(|it| self.files.binary_search(&it.number).is_ok());
-            relocated_file_bytes(relocated.map(|reference| reference.bytes).sum())
-        });
+        let new_files = self
+            .version
+            .tables()
+            .map(|(_, table)| relocated_file_bytes(table.info().bytes_in(&self.files)));
         let old_files = self.files.iter().filter_map(|it| self.version.blob_files().get(*it));
         let old_bytes = old_files.map(|usage| allocated_blob_bytes(usage.file.file_bytes()));
         new_files.sum::<u64>() > old_bytes.sum()

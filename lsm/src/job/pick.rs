@@ -169,10 +169,11 @@ impl<'a> Picker<'a> {
             inputs.iter().map(|(_, it)| it.info().raw_value_bytes + it.info().blob_bytes);
         let is_large = separates_values(value_bytes.sum(), self.context.keyspace_count);
         options.blob_min_bytes.take_if(|_| !is_large);
+        let oldest_snapshot = self.context.oldest_snapshot;
         CompactionPlan {
             keyspace: self.keyspace,
             output_level,
-            is_unpinned: inputs.iter().all(|(_, table)| self.is_unpinned(table)),
+            is_unpinned: inputs.iter().all(|(_, table)| table.info().is_unpinned(oldest_snapshot)),
             inputs,
             action,
             relocated_files,
@@ -180,11 +181,6 @@ impl<'a> Picker<'a> {
             version: Arc::clone(self.version),
             options,
         }
-    }
-
-    /// Returns true if no snapshot is older than an entry of `table`.
-    fn is_unpinned(&self, table: &Table) -> bool {
-        table.info().sequence_max <= self.context.oldest_snapshot
     }
 
     fn base_level(&self) -> usize {

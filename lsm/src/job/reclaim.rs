@@ -135,10 +135,9 @@ pub(super) fn freed_by_rewrite(
     oldest_snapshot: SequenceNumber,
 ) -> u64 {
     let info = table.info();
-    let is_released = info.sequence_max <= oldest_snapshot;
     let is_deleted =
         table.deleted_bytes() > 0 && version.can_apply_tombstones(table, oldest_snapshot);
-    u64::from(is_released) * info.stored_snapshot_bytes()
+    u64::from(info.is_unpinned(oldest_snapshot)) * info.stored_snapshot_bytes()
         + u64::from(is_deleted) * freed_by_deleting(info, table.deleted_bytes())
 }
 

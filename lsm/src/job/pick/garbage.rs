@@ -87,7 +87,7 @@ impl Picker<'_> {
     /// Even those that hide nothing hold the share of the deletes.
     pub(super) fn blocking_tombstone_count(&self, table: &Table) -> u64 {
         let has_waiting_deletes = self.context.effort == reclaim::Effort::Exhaustive;
-        u64::from(has_waiting_deletes && self.is_unpinned(table))
+        u64::from(has_waiting_deletes && table.info().is_unpinned(self.context.oldest_snapshot))
             * table.droppable_tombstone_count()
     }
 

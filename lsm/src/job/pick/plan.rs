@@ -145,10 +145,7 @@ impl CompactionPlan {
 
     /// Returns the size of `table` and of those of its values that are relocated.
     fn rewritten_bytes(&self, table: &Table) -> u64 {
-        let references = table.info().blob_references.iter();
-        let relocated =
-            references.filter(|it| self.relocated_files.binary_search(&it.number).is_ok());
-        table.info().file_bytes + relocated.map(|reference| reference.bytes).sum::<u64>()
+        table.info().file_bytes + table.info().bytes_in(&self.relocated_files)
     }
 
     /// Returns the most that the compaction writes if its entries keep their size. They can grow

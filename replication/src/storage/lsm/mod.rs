@@ -25,6 +25,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
+use treering_lsm::base::yielding::without_yields;
 use treering_lsm::{CorruptRange, Db, Error, Keyspace, KeyspaceOptions, ReadOptions};
 
 /// The key under which a node stores its [incarnation](crate::version::Incarnation) number.
@@ -225,7 +226,7 @@ impl LsmStore {
         }
         let progress = match request {
             StoreRequest::Read(column_family, keys, _) => {
-                self.start_read(*column_family, keys, self.extent_of(request))
+                without_yields(|| self.start_read(*column_family, keys, self.extent_of(request)))
             }
             StoreRequest::Scan(column_family, span, limits) => {
                 self.start_scan(*column_family, span, *limits)
@@ -428,15 +429,10 @@ fn poll_read<F: Future + Send + Unpin + 'static>(
     to_values: impl FnOnce(F::Output) -> Result<Values, Error> + Send + 'static,
 ) -> Progress {
     let respond = move |output| to_values(output).map(StoreResponse::Values).map_err(store_error);
-    // Now and then the engine yields once before it returns a result that it already has.
-    for _ in 0..2 {
-        if let Poll::Ready(output) =
-            Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop()))
-        {
-            return Progress::Done(respond(output));
-        }
+    match Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => Progress::Done(respond(output)),
+        Poll::Pending => Progress::Reading(Box::pin(async move { respond(read.await) })),
     }
-    Progress::Reading(Box::pin(async move { respond(read.await) }))
 }
 
 fn failed_progress(error: Error) -> Progress {
