@@ -170,6 +170,8 @@ impl Picker<'_> {
 
     /// Returns the next step of relocating all values out of `files`, which must be in ascending
     /// order: the rewrite of one table that refers to them and has a number below `number_limit`.
+    ///
+    /// Values can grow when they lose their dictionary. It skips a table without room for that.
     pub fn relocation_step(&self, files: &[u64], number_limit: u64) -> ManualStep {
         let is_pending = |(level, table): &(usize, &Arc<Table>)| {
             let mut references = table.info().blob_references.iter();
@@ -177,11 +179,10 @@ impl Picker<'_> {
                 && table.number().0 < number_limit
                 && references.any(|reference| files.binary_search(&reference.number).is_ok())
         };
-        match self.version.tables().find(is_pending) {
-            Some((level, table)) => {
-                self.rewrite(level, table, files).map_or(ManualStep::NoSpace, ManualStep::Next)
-            }
-            None => ManualStep::Done,
-        }
+        let step = self.version.tables().filter(is_pending).find_map(|(level, table)| {
+            let step = self.rewrite(level, table, files).map(ManualStep::Next);
+            step.or((table.growth_factor() == 1).then_some(ManualStep::NoSpace))
+        });
+        step.unwrap_or(ManualStep::Done)
     }
 }
