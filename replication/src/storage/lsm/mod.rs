@@ -226,7 +226,7 @@ impl LsmStore {
         }
         let progress = match request {
             StoreRequest::Read(column_family, keys, _) => {
-                without_yields(|| self.start_read(*column_family, keys, self.extent_of(request)))
+                self.start_read(*column_family, keys, self.extent_of(request))
             }
             StoreRequest::Scan(column_family, span, limits) => {
                 self.start_scan(*column_family, span, *limits)
@@ -280,11 +280,11 @@ impl LsmStore {
         };
         let options = ReadOptions::default();
         if let [key] = keys {
-            let value = match extent {
+            let get = || match extent {
                 Extent::Whole | Extent::Bounded(_) => keyspace.get_async(key, &options),
                 Extent::Inline => keyspace.inline_only().get_async(key, &options),
             };
-            return Ok(poll_read(value, |value| Ok(smallvec![value?.map(Bytes::from_owner)])));
+            return Ok(poll_read(get, |value| Ok(smallvec![value?.map(Bytes::from_owner)])));
         }
         if let Extent::Inline = extent
             && page::are_all_absent(&keyspace, column_family, keys)
@@ -301,14 +301,16 @@ impl LsmStore {
                 bytes_max,
                 has_blobs,
             );
-            return Ok(poll_read(Box::pin(values), |values| values));
+            return Ok(poll_read(|| Box::pin(values), |values| values));
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let values = Box::pin(match extent {
-            Extent::Whole | Extent::Bounded(_) => keyspace.multi_get_async(&keys, &options),
-            Extent::Inline => keyspace.inline_only().multi_get_async(&keys, &options),
-        });
-        Ok(poll_read(values, |values| {
+        let multi_get = || {
+            Box::pin(match extent {
+                Extent::Whole | Extent::Bounded(_) => keyspace.multi_get_async(&keys, &options),
+                Extent::Inline => keyspace.inline_only().multi_get_async(&keys, &options),
+            })
+        };
+        Ok(poll_read(multi_get, |values| {
             values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner))).collect()
         }))
     }
@@ -425,11 +427,15 @@ fn is_sync(request: &StoreRequest) -> bool {
 
 /// Completes a read of cached data. Only a read that waits for the disk is moved to the heap.
 fn poll_read<F: Future + Send + Unpin + 'static>(
-    mut read: F,
+    start: impl FnOnce() -> F,
     to_values: impl FnOnce(F::Output) -> Result<Values, Error> + Send + 'static,
 ) -> Progress {
     let respond = move |output| to_values(output).map(StoreResponse::Values).map_err(store_error);
-    match Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
+    let (poll, read) = without_yields(|| {
+        let mut read = start();
+        (Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())), read)
+    });
+    match poll {
         Poll::Ready(output) => Progress::Done(respond(output)),
         Poll::Pending => Progress::Reading(Box::pin(async move { respond(read.await) })),
     }
