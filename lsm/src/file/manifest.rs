@@ -184,6 +184,11 @@ impl ManifestWriter {
         self.mirror.iter_mut().for_each(Mirror::sync);
     }
 
+    /// Empties the mirror until the next edit, if that frees `bytes`. Returns true if it did.
+    pub(crate) fn free_mirror(&mut self, bytes: u64) -> bool {
+        self.mirror.as_mut().is_some_and(|mirror| mirror.free_space(bytes))
+    }
+
     /// Rewrites `CURRENT` with this manifest's name and durable length.
     ///
     /// # Errors

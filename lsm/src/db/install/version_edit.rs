@@ -66,7 +66,7 @@ impl DbInner {
         // The inputs of a compaction still take space here, so a later edit may find more room.
         let free_bytes = || self.environment.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
         if versions.needs_rewrite(self.space.manifest_spare_bytes())
-            && versions.rewrite_fits(free_bytes())
+            && versions.make_room_for_rewrite(free_bytes())
         {
             match self.rewrite_manifest(versions, None) {
                 // The edit is already durable, so its job has succeeded.

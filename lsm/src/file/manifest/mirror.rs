@@ -46,6 +46,23 @@ impl Mirror {
         }
     }
 
+    /// Frees the disk space of the mirror until the next append, if that is at least `bytes_min`.
+    /// Returns true if it did.
+    pub(super) fn free_space(&mut self, bytes_min: u64) -> bool {
+        if self.offset < bytes_min {
+            return false;
+        }
+        let mut contents = vec![0; self.offset as usize];
+        let is_read =
+            io::read_full(&*self.file, 0, &mut contents).is_ok_and(|bytes| bytes == contents.len());
+        if !is_read {
+            return false;
+        }
+        contents.append(&mut self.unwritten);
+        (self.offset, self.unwritten) = (0, contents);
+        self.file.set_size(0).is_ok()
+    }
+
     pub(super) fn sync(&mut self) {
         self.append(&[]);
         self.has_failed_sync = self.has_failed_sync || self.file.sync_data().is_err();

@@ -44,14 +44,20 @@ impl VersionSet {
         self.manifest_bytes() > manifest::rewrite_bytes(self.snapshot_bytes, spare_bytes)
     }
 
-    /// Returns true if a new manifest and a new `CURRENT` fit in `free_bytes`.
-    pub(crate) fn rewrite_fits(&self, free_bytes: u64) -> bool {
-        let fits = |bytes| bytes + 3 * DISK_BLOCK_BYTES + manifest::RESERVED_BYTES <= free_bytes;
-        fits(self.manifest_bytes()) || {
-            let mut snapshot = Vec::new();
-            self.snapshot().encode(&mut snapshot);
-            fits(snapshot.len() as u64)
+    /// Returns true if a new manifest and a new `CURRENT` fit in `free_bytes`, and in the space of
+    /// the mirror if need be. Without that, the 2 growing files could take the room for the rewrite
+    /// that shrinks them.
+    pub(crate) fn make_room_for_rewrite(&mut self, free_bytes: u64) -> bool {
+        let missing_bytes = |bytes: u64| {
+            (bytes + 3 * DISK_BLOCK_BYTES + manifest::RESERVED_BYTES).saturating_sub(free_bytes)
+        };
+        if missing_bytes(self.manifest_bytes()) == 0 {
+            return true;
         }
+        let mut snapshot = Vec::new();
+        self.snapshot().encode(&mut snapshot);
+        let bytes = missing_bytes(snapshot.len() as u64);
+        bytes == 0 || self.writer.as_mut().is_some_and(|writer| writer.free_mirror(bytes))
     }
 
     /// Durably applies `edit` by writing a new manifest with file number `number` and making it

@@ -68,24 +68,48 @@ fn a_full_volume_with_500_keyspaces_is_half_data_and_can_be_emptied() {
     assert_usable(64 * MIB, 500);
 }
 
-#[test]
-fn the_mirror_of_a_new_manifest_takes_the_space_of_the_old_one() {
-    let options = crate::fixture::options();
-    let fixture = Fixture::new(&options);
+fn open_with_large_manifest(options: &Options) -> Fixture {
+    let fixture = Fixture::new(options);
     for index in 0..500 {
         let name = format!("{index:0200}");
         fixture.db.create_keyspace(&name, options.default_keyspace.clone()).unwrap();
     }
-    let fixture = fixture.reopen(&options);
+    fixture.reopen(options)
+}
+
+fn file_bytes(fixture: &Fixture, prefix: &str) -> u64 {
+    let paths = fixture.paths("");
+    let path = paths.iter().find(|it| it.to_string_lossy().contains(prefix)).unwrap();
+    fixture.disk.open(path, OpenMode::READ).unwrap().size().unwrap()
+}
+
+#[test]
+fn the_mirror_of_a_new_manifest_takes_the_space_of_the_old_one() {
+    let options = crate::fixture::options();
+    let fixture = open_with_large_manifest(&options);
     fixture.disk.set_free_bytes(Some(64 * MIB));
     fixture.disk.take_free_bytes_min();
     let fixture = fixture.reopen(&options);
     let peak_bytes = 64 * MIB - fixture.disk.take_free_bytes_min();
-    let file_bytes = |prefix| {
-        let paths = fixture.paths("");
-        let path = paths.iter().find(|it| it.to_string_lossy().contains(prefix)).unwrap();
-        fixture.disk.open(path, OpenMode::READ).unwrap().size().unwrap()
-    };
-    assert_eq!(file_bytes("MIRROR"), file_bytes("MANIFEST"));
-    assert!(peak_bytes < file_bytes("MANIFEST") * 3 / 2, "{peak_bytes}");
+    assert_eq!(file_bytes(&fixture, "MIRROR"), file_bytes(&fixture, "MANIFEST"));
+    assert!(peak_bytes < file_bytes(&fixture, "MANIFEST") * 3 / 2, "{peak_bytes}");
+}
+
+#[test]
+fn a_manifest_that_is_larger_than_the_free_space_is_rewritten() {
+    let fixture = open_with_large_manifest(&crate::fixture::options());
+    let snapshot_bytes = file_bytes(&fixture, "MANIFEST");
+    let long_key = |number| [&key(number)[..], &[b'k'; 2000]].concat();
+    for number in 0..40 {
+        // Another program takes whatever the database frees.
+        fixture.disk.set_free_bytes(Some(snapshot_bytes));
+        fixture.db.delete_range(long_key(number)..long_key(number + 1)).unwrap();
+        fixture.db.flush().unwrap();
+        let bytes = file_bytes(&fixture, "MANIFEST");
+        assert!(bytes < 2 * snapshot_bytes, "{bytes} bytes after {number} edits");
+    }
+    fixture.disk.set_free_bytes(None);
+    fixture.db.delete_range(long_key(40)..long_key(41)).unwrap();
+    fixture.db.flush().unwrap();
+    assert_eq!(file_bytes(&fixture, "MIRROR"), file_bytes(&fixture, "MANIFEST"));
 }
