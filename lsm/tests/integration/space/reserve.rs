@@ -314,7 +314,7 @@ fn tombstones_of_long_keys_cannot_exhaust_the_reserve() {
     let fixture = open_on_disk_of(16 * MIB, &options);
     let create = |index| fixture.db.create_keyspace(&format!("{index}"), Default::default());
     let keyspaces: Vec<_> = (0..30).map(|index| create(index).unwrap()).collect();
-    fill_up(&fixture.db.default_keyspace(), 10_000);
+    fill_up(fixture.db.default_keyspace(), 10_000);
     for (number, keyspace) in (0..).zip(&keyspaces) {
         let result = keyspace.delete(&value(number, 1 << 16));
         assert!(matches!(result, Ok(()) | Err(Error::NoSpace { .. })), "{result:?}");
@@ -327,7 +327,7 @@ fn tombstones_of_long_keys_cannot_exhaust_the_reserve() {
 fn tombstones_that_a_snapshot_took_to_the_last_level_cannot_exhaust_the_reserve() {
     let fixture = open_on_disk_of(16 * MIB, &Options::default());
     let keyspace = fixture.db.create_keyspace("tombstones", Default::default()).unwrap();
-    fill_up(&fixture.db.default_keyspace(), 10_000);
+    fill_up(fixture.db.default_keyspace(), 10_000);
     let snapshot = fixture.db.snapshot();
     let delete_absent_key = |number| keyspace.delete(&value(number, 1000));
     let count = (0..5000).take_while(|number| delete_absent_key(*number).is_ok()).count() as u64;
@@ -348,7 +348,7 @@ fn tombstones_under_operands_that_fail_to_merge_are_not_rewritten_for_ever() {
     keyspace.delete(b"key").unwrap();
     keyspace.merge(b"key", b"not a number").unwrap();
     fixture.db.compact().unwrap();
-    fill_up(&fixture.db.default_keyspace(), 10_000);
+    fill_up(fixture.db.default_keyspace(), 10_000);
     let _snapshot = fixture.db.snapshot();
     fixture.db.reset_stats();
     assert!((0..5000).any(|number| fixture.db.delete(&value(number, 1000)).is_err()));
