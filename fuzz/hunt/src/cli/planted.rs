@@ -249,6 +249,8 @@ mod instrumented {
             // First triggered near cases 53 and 79, which a slow machine does not reach in the
             // normal budget.
             "short-read-ignored" | "short-write-ignored" => 5,
+            // First triggered by case 17, and each case also waits until compactions have settled.
+            "filter-ignores-snapshots" => 5,
             _ => 1,
         }
     }
