@@ -71,6 +71,20 @@ pub fn unfitness(node: &NodeStatus) -> Option<&'static str> {
     reasons.into_iter().find(|(holds, _)| *holds).map(|(_, reason)| reason)
 }
 
+/// Returns true if neither node reports that it lacks a direct link to the other.
+fn is_linked(one: &NodeStatus, other: &NodeStatus) -> bool {
+    let lacks = |from: &NodeStatus, id| from.relayed.contains(id) || from.unreachable.contains(id);
+    !lacks(one, &other.id) && !lacks(other, &one.id)
+}
+
+/// Returns the `fit` nodes that `node` would reach neither directly nor through one of them.
+fn cut_off_from(node: &NodeStatus, fit: &[&NodeStatus]) -> BTreeSet<u64> {
+    let has_path = |peer: &NodeStatus| {
+        is_linked(node, peer) || fit.iter().any(|it| is_linked(node, it) && is_linked(it, peer))
+    };
+    fit.iter().filter(|peer| !has_path(peer)).map(|peer| peer.id).collect()
+}
+
 /// Returns what would lack a majority if the node `id` stopped, followed by the nodes that cannot
 /// count towards one. The result is empty if stopping the node is safe.
 pub fn stop_obstacles(status: &StatusResponse, id: u64) -> Vec<String> {
@@ -78,9 +92,18 @@ pub fn stop_obstacles(status: &StatusResponse, id: u64) -> Vec<String> {
     // A node that seems down may be serving on the other side of a partition.
     let Some(stopped) = node(id) else { return Vec::new() };
     let fit = status.nodes.iter().filter(|it| it.id != id && unfitness(it).is_none());
-    let fit: BTreeSet<u64> = fit.map(|it| it.id).collect();
+    let fit = Vec::from_iter(fit);
+    // Any node may coordinate a request, and the stopped one may be its only relay.
+    let views = fit.iter().map(|it| (it.id, cut_off_from(it, &fit)));
+    let views = Vec::from_iter(views.filter(|(_, cut_off)| !cut_off.is_empty()));
+    let fit: BTreeSet<u64> = fit.iter().map(|it| it.id).collect();
     let needs_it = |set: &[u64]| {
-        set.contains(&id) && 2 * set.iter().filter(|it| fit.contains(it)).count() <= set.len()
+        let lacks_majority = |cut_off: &BTreeSet<u64>| {
+            let reached = set.iter().filter(|it| fit.contains(it) && !cut_off.contains(it));
+            set.iter().any(|it| *it == id || cut_off.contains(it))
+                && 2 * reached.count() <= set.len()
+        };
+        lacks_majority(&BTreeSet::new()) || views.iter().any(|(_, it)| lacks_majority(it))
     };
     let needs_it_locally = |set: &[u64]| {
         let is_local = |id: &u64| node(*id).is_some_and(|it| it.datacenter == stopped.datacenter);
@@ -110,6 +133,10 @@ pub fn stop_obstacles(status: &StatusResponse, id: u64) -> Vec<String> {
         let others = status.nodes.iter().filter(|it| it.id != id);
         obstacles
             .extend(others.filter_map(|it| Some(format!("node {} {}", it.id, unfitness(it)?))));
+        for (one, cut_off) in &views {
+            let describe = |other| format!("node {one} would not reach node {other}");
+            obstacles.extend(cut_off.range(one..).map(describe));
+        }
     }
     obstacles
 }
@@ -148,6 +175,25 @@ mod tests {
             it.nodes[4].is_down = true;
         });
         assert_eq!(blocked(moving), [1, 4]);
+    }
+
+    #[test]
+    fn only_relay_of_a_broken_link_cannot_stop() {
+        let mut status = cluster(|it| it.nodes[0].relayed = vec![2]);
+        assert_eq!(stop_obstacles(&status, 3), [""; 0]);
+        status.nodes.truncate(3);
+        let obstacles = stop_obstacles(&status, 3);
+        assert_eq!(
+            obstacles[1..],
+            ["the metadata voters would lack a majority", "node 1 would not reach node 2"]
+        );
+        assert!([1, 2].iter().all(|id| stop_obstacles(&status, *id).is_empty()));
+        // Node 4 is the only relay, and has no replica.
+        let status = cluster(|it| {
+            it.nodes.truncate(4);
+            it.nodes[0].relayed = vec![2, 3];
+        });
+        assert!(stop_obstacles(&status, 4)[0].starts_with("1 of 1 tablets"));
     }
 
     #[test]

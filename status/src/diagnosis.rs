@@ -8,7 +8,7 @@ use crate::availability::Availability;
 use crate::duration::format_duration;
 use crate::health::{
     DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
-    is_skewed,
+    is_short_of_space, is_skewed,
 };
 use crate::upgrade::is_too_old;
 use serde::Serialize;
@@ -340,7 +340,7 @@ fn faults(status: &StatusResponse) -> Option<Problem> {
         status.nodes.iter().find(|node| node.trouble.starts_with(start)).map(|node| node.id)
     };
     if let Some(id) = find(DISK_FULL) {
-        problem.remedies.push(drain(id));
+        problem.remedies.push(make_room(status, id));
     }
     if let Some(id) = find(STORAGE_FAILED) {
         let purpose = format!("Restart node {id}. With systemd, run on its host");
@@ -394,8 +394,19 @@ fn archive(status: &StatusResponse) -> Option<Problem> {
     })
 }
 
-fn drain(id: u64) -> Remedy {
-    let purpose = format!("Free space on node {id}, or add a node and move the data away");
+fn make_room(status: &StatusResponse, id: u64) -> Remedy {
+    let is_short = |node: &NodeStatus| {
+        let load = node.load.as_ref();
+        node.trouble == DISK_FULL
+            || load.is_some_and(|it| is_short_of_space(it.disk_used_bytes, it.disk_capacity_bytes))
+    };
+    let others = status.nodes.iter().filter(|it| it.id != id && !it.is_down && it.weight > 0);
+    let room_count = others.filter(|it| !is_short(it)).count();
+    if room_count == 0 || keyspaces_on(status, id).any(|it| it.replicas as usize > room_count) {
+        let purpose = "Too few other nodes have room for its data, so free space, or add a node";
+        return remedy(purpose, format!("treering serve --join {}", seed(status)));
+    }
+    let purpose = format!("Free space on node {id}, or move its data to the other nodes");
     remedy(purpose, format!("treering node drain {id}"))
 }
 
@@ -408,7 +419,7 @@ fn full_disks(status: &StatusResponse) -> Option<Problem> {
     };
     let predicates = ["is running out of disk space", "are running out of disk space"];
     let (problem, first) = on_live_nodes(status, predicates, describe)?;
-    Some(Problem { remedies: vec![drain(first)], ..problem })
+    Some(Problem { remedies: vec![make_room(status, first)], ..problem })
 }
 
 fn overload(status: &StatusResponse) -> Option<Problem> {

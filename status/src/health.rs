@@ -35,6 +35,11 @@ pub fn describe_certificate(left_s: i64) -> Option<String> {
     Some(format!("the TLS certificate or its CA {predicate}"))
 }
 
+/// Returns true if a disk is 85% full. Its reserve can then make it reject writes.
+pub fn is_short_of_space(used_bytes: u64, capacity_bytes: u64) -> bool {
+    capacity_bytes > 0 && used_bytes.saturating_mul(100) >= capacity_bytes.saturating_mul(85)
+}
+
 /// Returns true if a clock that is `skew_ms` from the cluster time counts as wrong.
 pub fn is_skewed(skew_ms: i64) -> bool {
     skew_ms.unsigned_abs() > SKEW_MAX_MS

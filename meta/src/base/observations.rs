@@ -35,6 +35,8 @@ pub struct Observations {
     pub reported_round_trips: BTreeMap<NodeId, (u64, Duration)>,
     /// Why this node counts as much slower than its peers, if it does.
     pub slowness: Option<String>,
+    /// Whether the disk has rejected a write, and its free space has not changed since.
+    pub is_disk_full: bool,
     /// The background task that has recently caught a panic, if there is one.
     pub panicked_task: Option<&'static str>,
     /// The key ranges in which this node has found corruption, and which it has not dropped yet.

@@ -201,6 +201,34 @@ fn copy_finishes_although_full_sources_lack_a_record() {
     assert!(phase == Phase::Settled && !replicas.contains(&1), "{phase:?} {replicas:?}");
 }
 
+#[test]
+fn full_node_drops_a_tablet_whose_later_writes_it_has_missed() {
+    let mut mini = TestCluster::new(builtin_engine, 4);
+    set_weight(&mut mini, 4, 0);
+    let ([oak, elm], keyspace) =
+        (["oak", "elm"].map(|it| key(it, "")), mini.create("quorum", 3, 1));
+    mini.execute(2, keyspace, write(vec![entry(&oak, Some("old"))], Level::All, true));
+    mini.failing.insert(NodeId(1), |call| {
+        let (StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. }) = call
+        else {
+            return None;
+        };
+        (!changes.is_empty() && !changes.contains(&Change::AllowReserve))
+            .then_some(StoreError::NoSpace)
+    });
+    for key in [&oak, &elm] {
+        mini.execute(2, keyspace, write(vec![entry(key, Some("new"))], Level::Quorum, true));
+    }
+    set_weight(&mut mini, 4, 100);
+    set_weight(&mut mini, 1, 0);
+    mini.advance_time(10_000_000);
+    let stored = StoreRequest::read(ColumnFamily::Records(keyspace), [oak.stored().clone()].into());
+    let stored = mini.nodes[&NodeId(1)].1.execute(&stored).unwrap();
+    assert_eq!(stored, StoreResponse::Values(vec![None].into()));
+    let response = mini.execute(4, keyspace, read(ReadTarget::key(oak), Level::All));
+    assert_eq!(values(&page(response)), [Some("new")]);
+}
+
 /// Otherwise the node could restart as a replica of the dropped tablet and report its keys as
 /// missing.
 #[test]

@@ -196,6 +196,8 @@ fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
         let text = first.cli_ok(&["status"]);
         text.contains("all up") && text.contains("node 2 only through another")
     });
+    let refusal = first.cli_err(&["node", "can-stop", "3"]);
+    assert!(refusal.contains("node 1 would not reach node 2"), "{refusal}");
     network.accept_peer_packets(0);
     wait_until("the link is direct again", || relayed() == ["[]"; 3]);
     assert_writes_succeed(&others[0]);

@@ -143,6 +143,15 @@ fn each_fault_of_a_live_node_has_its_own_command() {
 }
 
 #[test]
+fn drain_is_advised_only_if_other_nodes_have_room() {
+    let mut status = cluster(4);
+    status.nodes[0].trouble = DISK_FULL.to_owned();
+    assert_eq!(commands(&diagnose(&status)[0])[0], "treering node drain 1");
+    status.nodes.iter_mut().for_each(|node| node.trouble = DISK_FULL.to_owned());
+    assert_eq!(commands(&diagnose(&status)[0])[0], "treering serve --join db1:4201");
+}
+
+#[test]
 fn large_outage_is_one_problem() {
     let down: Vec<u64> = (51..=100).collect();
     assert_eq!(

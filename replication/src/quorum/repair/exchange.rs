@@ -12,7 +12,7 @@
 //! Guarantee: after a successful exchange, each side holds everything that the other held when it
 //! began. So the peer's [`Watermark`] from that time, which covers the writes that all replicas
 //! have received, is also valid here. For a tablet copy, a peer with a full disk may still lack
-//! records.
+//! records. A handoff only sends records.
 
 use super::merkle::COMPARE_BYTES;
 use super::tree::{Tree, scan_digests};
@@ -26,7 +26,7 @@ use crate::quorum::leaves::{LeafState, Levels};
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
 use crate::quorum::records::{self, DecodedRecords, next_page_start};
-use crate::quorum::replica::{Job, JobOwner, Merge, Replica, version_hash};
+use crate::quorum::replica::{JobOwner, Merge, Replica, version_hash};
 use crate::storage::{
     ColumnFamily, LEAVES_PER_TABLET, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
     StoreResult,
@@ -113,6 +113,10 @@ struct Exchange {
 }
 
 impl Exchange {
+    fn is_handoff(&self) -> bool {
+        matches!(self.request.owner, ExchangeOwner::Handoff)
+    }
+
     fn finish(self) -> FinishedExchange {
         FinishedExchange {
             request: self.request,
@@ -378,10 +382,15 @@ impl Exchanges {
         // Merging an empty record under the peer's watermark removes what the peer has purged.
         records.extend(missing_keys.into_iter().map(|key| (key, Record::default())));
         // Both sides sync, because tombstones may be purged once the replicas are reported equal.
-        let job = Job::from(Merge { records, watermark, is_synced: true, ..Merge::default() });
+        let mut merge = Merge { records, watermark, is_synced: true, ..Merge::default() };
+        if self.running.get(&id)?.is_handoff() {
+            // This job only reads. The disk may stay full until the tablet is dropped.
+            merge.records.iter_mut().for_each(|(_, record)| *record = Record::default());
+            merge = Merge { records: merge.records, ..Merge::default() };
+        }
         // Taken before the job reads the records, for the reason given in the `merkle` module.
         let watermark = replica.tablets.watermark(self.running.get(&id)?.request.tablet);
-        let Ok(job_id) = replica.submit(io, JobOwner::Exchange, job) else {
+        let Ok(job_id) = replica.submit(io, JobOwner::Exchange, merge.into()) else {
             return self.fail(id, true);
         };
         let received = received.into_iter().collect();
@@ -400,12 +409,13 @@ impl Exchanges {
         let PendingMerge { id, received, remaining_span, watermark } =
             self.merges.remove(&job_id)?;
         // The exchange may have been aborted during the merge.
-        self.running.get(&id)?;
+        let is_handoff = self.running.get(&id)?.is_handoff();
         if !status.is_stored() {
             return self.fail(id, true);
         }
         merged.retain(|(key, record)| {
             match received.get(key).and_then(|encoded| Record::decode(encoded).ok()) {
+                _ if is_handoff && record.is_empty() => false,
                 Some(remote) => !remote.is_same_version(record),
                 None => !record.is_empty(),
             }

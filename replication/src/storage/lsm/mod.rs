@@ -54,6 +54,7 @@ pub struct LsmStore {
     first_incarnation: AtomicU64,
     /// The number of writes that have deleted a span of records.
     span_delete_count: AtomicU64,
+    no_space_count: AtomicU64,
 }
 
 /// The state of a request started with [`LsmStore::start`].
@@ -80,10 +81,10 @@ impl LsmStore {
     /// `blob_inline_bytes` is set, [`ReadLimit::Heads`] yields only those bytes of a value in a
     /// blob file. See [`record_options`].
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
-        let [first_incarnation, span_delete_count] = [0, 0].map(AtomicU64::new);
+        let [first_incarnation, span_delete_count, no_space_count] = [0; 3].map(AtomicU64::new);
         let families = Arc::new(Families::new(db, options));
         let loads = Arc::new(Loads::new(Arc::clone(&families)));
-        LsmStore { families, loads, first_incarnation, span_delete_count }
+        LsmStore { families, loads, first_incarnation, span_delete_count, no_space_count }
     }
 
     /// Returns the underlying database.
@@ -132,6 +133,11 @@ impl LsmStore {
     /// Returns a counter that increases whenever a tablet or a keyspace is deleted.
     pub fn span_delete_count(&self) -> u64 {
         self.span_delete_count.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of writes that have failed for lack of disk space.
+    pub fn no_space_count(&self) -> u64 {
+        self.no_space_count.load(Ordering::Relaxed)
     }
 
     /// Starts the background compactions that free the space of deleted tablets and keyspaces,
@@ -402,7 +408,10 @@ impl LsmStore {
         let mut deleted_spans = Vec::new();
         let batch = self.families.batch_of(changes, |id, span| deleted_spans.push((id, span)))?;
         deleted_spans.iter().for_each(|(id, span)| self.loads.cancel(*id, span));
-        self.families.commit(batch, is_synced)?;
+        self.families.commit(batch, is_synced).inspect_err(|error| {
+            let count = matches!(error, Error::NoSpace { .. }).into();
+            self.no_space_count.fetch_add(count, Ordering::Relaxed);
+        })?;
         if !deleted_spans.is_empty() {
             self.span_delete_count.fetch_add(1, Ordering::Release);
         }

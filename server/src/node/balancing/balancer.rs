@@ -29,7 +29,8 @@ const LOGGED_NODE_COUNT_MAX: usize = 8;
 pub(crate) fn spawn(supervisor: &Supervisor, meta: &Meta, driver: &Arc<Driver>, config: &Config) {
     let (clock, weak) = (driver.admission().clock, || Arc::downgrade(driver));
     let Config { node: settings, scaling, .. } = config;
-    supervisor.spawn("load-sampler", LoadSampler::new(driver, settings, scaling).run(weak()));
+    let sampler = LoadSampler::new(driver, settings, scaling);
+    supervisor.spawn("load-sampler", sampler.run(meta.clone(), weak()));
     supervisor.spawn("space-reclaimer", space_reclaimer::run(meta.clone(), weak(), clock));
     supervisor.spawn("tablet-sizes", tablet_sizes::run(meta.clone(), weak(), clock));
     let splitter = Splitter {

@@ -3,6 +3,7 @@
 
 use crate::node::resources::cpu;
 use crate::node::resources::disk_usage::disk_used_bytes;
+use crate::node::resources::fullness::Fullness;
 use crate::settings::{MoveBandwidth, ScalingSettings, Settings};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 use treering_replication::balance::MoveLimit;
 use treering_replication::membership::NodeLoad;
 use treering_replication::node::Node;
@@ -42,6 +44,7 @@ pub(super) struct LoadSampler {
     /// Oldest first, and never empty.
     readings: VecDeque<Reading>,
     sample_count: u64,
+    fullness: Fullness,
 }
 
 impl LoadSampler {
@@ -58,6 +61,7 @@ impl LoadSampler {
             data: settings.data.clone(),
             readings: VecDeque::new(),
             sample_count: 0,
+            fullness: Fullness::default(),
         };
         sampler.readings.push_back(sampler.read(driver));
         driver.update(|node| sampler.set_limits(driver, node));
@@ -65,16 +69,15 @@ impl LoadSampler {
     }
 
     /// Samples until the driver is dropped.
-    pub(super) async fn run(mut self, driver: Weak<Driver>) {
+    pub(super) async fn run(mut self, meta: Meta, driver: Weak<Driver>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let Some(driver) = driver.upgrade() else { return };
             // Reading the storage engine's statistics can block on a manifest write.
-            let sampling = run_blocking(move || {
-                self.sample(&driver);
-                self
-            });
-            self = sampling.await;
+            let sampling = run_blocking(move || (self.sample(&driver), self));
+            let is_disk_full;
+            (is_disk_full, self) = sampling.await;
+            meta.observations().is_disk_full = is_disk_full;
         }
     }
 
@@ -83,7 +86,8 @@ impl LoadSampler {
         Reading { time, cpu_time, rejection_count: driver.rejection_count() }
     }
 
-    fn sample(&mut self, driver: &Driver) {
+    /// Returns whether the disk is full.
+    fn sample(&mut self, driver: &Driver) -> bool {
         // A container's quota can change while it runs.
         if self.sample_count.is_multiple_of(60) {
             self.cores = self.cpu_limit.unwrap_or_else(cpu::available_cores);
@@ -120,6 +124,7 @@ impl LoadSampler {
             node.report_load(load);
             self.set_limits(driver, node);
         });
+        self.fullness.observe(&load, driver.store().no_space_count())
     }
 
     fn set_limits(&self, driver: &Driver, node: &mut Node) {

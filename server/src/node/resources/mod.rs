@@ -8,4 +8,5 @@
 
 pub(crate) mod cpu;
 pub(crate) mod disk_usage;
+pub(crate) mod fullness;
 pub(crate) mod substitute_space;

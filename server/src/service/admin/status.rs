@@ -62,6 +62,8 @@ impl AdminService {
         }
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
+        let fault =
+            fault.or(self.meta.observations().is_disk_full.then_some(StorageFault::DiskFull));
         let gauges = self.driver.gauges();
         let (held_bytes, held_bytes_max) = self.driver.inspect(|node| node.substitute_space());
         let substitute_fault = (held_bytes >= held_bytes_max).then(|| {
