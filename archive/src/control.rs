@@ -5,15 +5,19 @@ use crate::base::random_id;
 use crate::base::time::{AHEAD_MS_MAX, format_time};
 use crate::cluster::access::{open, update_record};
 use crate::cluster::{Host, Record, Report, Settings};
-use crate::format::catalog::Marker;
+use crate::format::catalog::{GRACE_DIVISOR, Marker};
 use crate::format::file::MARKER;
+use crate::format::windows::{KeyspaceReport, Window};
 use crate::repository::{Repository, catalogs, to_json};
 use crate::worker::task::{Destination, Task};
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use std::time::Duration;
 
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A drop does not wait for an archive that is further behind.
+const FLUSHED_LAG_MS_MAX: u64 = 60_000;
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Sweeps spare the files of a test of the target for this many commits. A failed one leaves some.
 const CHECK_COMMIT_COUNT: u64 = 16;
@@ -39,15 +43,17 @@ pub async fn start(host: &dyn Host, settings: Settings) -> Result<()> {
     update_record(host, |_| Ok(())).await?;
     let current = host.record();
     check_target(&current, None)?;
-    let archive_id =
-        if current.is_running { current.archive_id } else { prepare(host, &settings).await? };
+    let (archive_id, is_versioned) = match current.is_running {
+        true => (current.archive_id, current.report.is_versioned),
+        false => prepare(host, &settings).await?,
+    };
     update_record(host, |record| {
         check_target(record, Some(archive_id))?;
         if !record.is_running {
             *record = Record {
                 revision: record.revision,
                 is_running: true,
-                report: Report { committed_ms: host.now_ms(), ..Report::default() },
+                report: Report { committed_ms: host.now_ms(), is_versioned, ..Report::default() },
                 archive_id,
                 run_id: random_id(),
                 hold_id: record.hold_id.or(Some(random_id())),
@@ -61,19 +67,35 @@ pub async fn start(host: &dyn Host, settings: Settings) -> Result<()> {
     .await
 }
 
-/// Claims the target and has every live node test it. Returns the ID of its archive.
-async fn prepare(host: &dyn Host, settings: &Settings) -> Result<u64> {
+/// Claims the target and has every live node test it. Returns the ID of its archive, and whether it
+/// has versioning.
+async fn prepare(host: &dyn Host, settings: &Settings) -> Result<(u64, bool)> {
     let repository = open(host, &settings.target)?;
-    let archive_id = claim(host, &repository).await?;
-    let (target, bandwidth_bytes) = (settings.target.clone(), settings.bandwidth_bytes);
-    let sequence = catalogs::list(&repository).await?.first().unwrap_or(&0) + CHECK_COMMIT_COUNT;
-    let task = Task::Check(Destination { target, archive_id, sequence, bandwidth_bytes });
-    try_join_all(host.live_nodes().into_iter().map(|node| task.send::<()>(host, node))).await?;
-    Ok(archive_id)
+    let (archive_id, is_new) = claim(host, &repository).await?;
+    let checks = async {
+        let (target, bandwidth_bytes) = (settings.target.clone(), settings.bandwidth_bytes);
+        let last = catalogs::list(&repository).await?.first().copied().unwrap_or(0);
+        let sequence = last + CHECK_COMMIT_COUNT;
+        let task = Task::Check(Destination { target, archive_id, sequence, bandwidth_bytes });
+        let check = async |node| {
+            let timeout = format!("node {node}: its test of the target has timed out");
+            let result = tokio::time::timeout(CHECK_TIMEOUT, task.send::<()>(host, node)).await;
+            result.unwrap_or(Err(ErrorKind::Unavailable.with_message(timeout)))
+        };
+        try_join_all(host.live_nodes().into_iter().map(check)).await
+    };
+    let Err(error) = checks.await else { return Ok((archive_id, repository.store.is_versioned())) };
+    // The retry may have another key, or come from another cluster.
+    if is_new && update_record(host, |_| Ok(())).await.is_ok() && !host.record().is_running {
+        // If this fails too, the first error has the cause.
+        let _ = repository.store.delete(vec![MARKER.into()]).await;
+    }
+    Err(error)
 }
 
-/// Reserves the target for this cluster, and returns the ID of its archive.
-async fn claim(host: &dyn Host, repository: &Repository) -> Result<u64> {
+/// Reserves the target for this cluster. Returns the ID of its archive, and whether that is new.
+async fn claim(host: &dyn Host, repository: &Repository) -> Result<(u64, bool)> {
+    let archive_id = random_id();
     let ((cluster_id, cluster), store) = (host.cluster(), &repository.store);
     let refuse = |problem: &str| {
         let message = format!("{} {problem}; choose another path or prefix", store.describe(""));
@@ -87,22 +109,55 @@ async fn claim(host: &dyn Host, repository: &Repository) -> Result<u64> {
             {
                 return refuse("has other files");
             }
-            let marker = Marker { archive_id: random_id(), cluster_id, cluster };
+            let marker = Marker { archive_id, cluster_id, cluster };
             store.create(MARKER, repository.seal(MARKER, &to_json(&marker))?).await?;
             repository.read_json(MARKER).await?
         }
         marker => marker?,
     };
     match marker.cluster_id == cluster_id {
-        true => Ok(marker.archive_id),
+        true => Ok((marker.archive_id, marker.archive_id == archive_id)),
         false => refuse(&format!("holds the archive of another cluster ({:?})", marker.cluster)),
     }
+}
+
+/// Describes the points of the `keyspaces` that a retention of `keep_ms` deletes at once.
+pub fn expiring(keyspaces: &[KeyspaceReport], keep_ms: u64, now_ms: u64) -> Option<String> {
+    let windows = || keyspaces.iter().flat_map(|it| &it.windows);
+    let first_ms = windows().map(|it| it.first_ms).min()?;
+    let last_ms = windows().map(|it| it.last_ms).max()?.min(now_ms.saturating_sub(keep_ms));
+    (first_ms + keep_ms / GRACE_DIVISOR < now_ms.saturating_sub(keep_ms)).then(|| {
+        let period = Window { first_ms, last_ms };
+        format!("the points from {period} are older than --keep, and will be deleted")
+    })
 }
 
 /// Waits for up to 10 s until the present can be restored, in one raft keyspace or in all. Returns
 /// false if it cannot. Returns true at once if the archive is not running.
 pub async fn flush(host: &dyn Host, keyspace: Option<u32>) -> bool {
     try_flush(host, keyspace).await.is_empty()
+}
+
+/// Archives the last changes of a keyspace that is about to be dropped. Describes the data that the
+/// archive then lacks, if there may be any.
+pub async fn flush_before_drop(host: &dyn Host, keyspace: u32, name: &str) -> Option<String> {
+    let protected_ms = |record: &Record| {
+        let report = record.report.keyspaces.iter().find(|it| it.id == keyspace);
+        report.filter(|it| !it.windows.is_empty()).map(|it| it.protected_ms)
+    };
+    let record = host.record();
+    let lag_ms =
+        host.now_ms().abs_diff(protected_ms(&record).unwrap_or(record.report.committed_ms));
+    let has_log =
+        record.is_running && host.keyspaces().get(&keyspace).is_some_and(|it| it.is_raft());
+    if has_log && lag_ms <= FLUSHED_LAG_MS_MAX && flush(host, Some(keyspace)).await {
+        return None;
+    }
+    let period = protected_ms(&host.record()).map(|it| format!(" after {}", format_time(it)));
+    Some(format!(
+        "no archive has the writes to keyspace {name:?}{}, so only another backup can restore them",
+        period.unwrap_or_default()
+    ))
 }
 
 /// Returns the name and the protected time of each raft keyspace that has not reached `now_ms`.

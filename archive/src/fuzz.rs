@@ -30,7 +30,7 @@ use treering_client::proto::Value;
 
 const SEPARATOR: u8 = 0x1e;
 const NAME: &str = "file";
-const KEY: Key = Key([7; 32]);
+const KEY: Key = Key::new([7; 32]);
 /// Indexes that share their children can describe a tree of any size.
 const READ_COUNT_MAX: u32 = 200;
 /// An encrypted seed is a constant, because its salt is random.

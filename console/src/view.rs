@@ -222,6 +222,7 @@ fn archive(archive: &ArchiveStatus) -> Value {
             "is_dropped": keyspace.is_dropped,
             "windows": windows.collect::<Value>(),
             "lag_s": has_lag.then_some(archive.now_ms.saturating_sub(keyspace.protected_ms) / 1000),
+            "protected_ms": keyspace.protected_ms,
             "base_bytes": keyspace.base_bytes,
             "pending_percent": keyspace.pending_percent,
         })

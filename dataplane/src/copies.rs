@@ -52,7 +52,8 @@ impl BackupVisitor<'_> {
     pub fn read_raft(&mut self, replica: StoredReplica<'_>, tablets: Tablets) -> Visited {
         replica.read(tablets, |key, stored| {
             let (value, expires_ms) = (stored.value, stored.expires.unwrap_or(0));
-            self.visit(&key, vec![Value { value, expires_ms, ..Value::default() }])
+            let (written_ms, version) = (stored.version.to_timestamp().millis(), stored.version.0);
+            self.visit(&key, vec![Value { value, written_ms, expires_ms, version }])
         })
     }
 

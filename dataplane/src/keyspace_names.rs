@@ -1,5 +1,6 @@
 //! Resolves keyspace names to IDs. Every client request performs this lookup.
 
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,6 +37,9 @@ pub trait Metadata: Send + Sync {
 /// Returns the latest metadata that this node has applied.
 pub type MetadataSource = Box<dyn Fn() -> Arc<dyn Metadata> + Send + Sync>;
 
+/// Brings this node's metadata up to date, and returns whether it has succeeded.
+type CatchUp = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// What a request needs to know about its keyspace.
 #[derive(Clone, Copy, Debug)]
 pub struct ResolvedKeyspace {
@@ -58,6 +62,7 @@ pub struct KeyspaceNames {
     ids: RwLock<HashMap<String, ResolvedKeyspace>>,
     source: Mutex<Source>,
     state: MetadataSource,
+    catch_up: Option<CatchUp>,
     /// Notifies the waiters in [`KeyspaceNames::await_name`] when the cache is rebuilt.
     updates: watch::Sender<()>,
 }
@@ -74,7 +79,19 @@ impl KeyspaceNames {
     /// Creates a cache that resolves no names until [`KeyspaceNames::open`] is called.
     pub fn new(state: MetadataSource) -> KeyspaceNames {
         let (ids, source) = (RwLock::default(), Mutex::default());
-        KeyspaceNames { ids, source, state, updates: watch::Sender::default() }
+        KeyspaceNames { ids, source, state, catch_up: None, updates: watch::Sender::default() }
+    }
+
+    /// Sets the function behind [`KeyspaceNames::catch_up`].
+    pub fn with_catch_up(self, catch_up: CatchUp) -> KeyspaceNames {
+        KeyspaceNames { catch_up: Some(catch_up), ..self }
+    }
+
+    /// Returns true once the cache has every keyspace that was created before the call. After
+    /// false, an unknown name may still exist.
+    pub async fn catch_up(&self) -> bool {
+        let Some(catch_up) = &self.catch_up else { return true };
+        catch_up().await
     }
 
     /// Starts to resolve names, which admits client requests.

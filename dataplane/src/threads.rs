@@ -3,7 +3,9 @@
 use crate::admission::{Admission, MeteredConnection, ResponseMemory};
 use crate::base::error::{Error, Result};
 use crate::base::supervisor::Supervisor;
-use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
+use crate::base::wire::{
+    CALL_COUNT_MAX, CANCELLED_CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX,
+};
 use crate::net::accept::{self, Connection, SocketSender};
 use crate::net::tls::PortCertificates;
 use std::sync::Arc;
@@ -155,6 +157,9 @@ impl Threads {
 /// hosts, and a node has two connections from every peer.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The protocol errors in single streams that close a connection.
+const STREAM_ERROR_COUNT_MAX: usize = 1024;
+
 /// Returns the HTTP settings that both ports share.
 fn server() -> Server {
     Server::builder()
@@ -164,6 +169,9 @@ fn server() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_concurrent_streams(CALL_COUNT_MAX)
+        .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALL_COUNT_MAX))
+        // Unlike hyper, tonic sets no limit by default (RUSTSEC-2024-0003).
+        .http2_max_local_error_reset_streams(Some(STREAM_ERROR_COUNT_MAX))
 }
 
 /// A connection of either port. With a single type, the HTTP server is compiled once.

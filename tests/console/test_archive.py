@@ -1,5 +1,6 @@
 """The archive's section, events and metrics, through a hole and an outage of the target."""
 
+import re
 from pathlib import Path
 
 from playwright.sync_api import Page, expect
@@ -69,3 +70,16 @@ def test_archive_shows_holes_and_problems_as_text(
     assert samples("holes")[1:] == [0], "only the new keyspace has a series under the name"
     page.set_viewport_size({"width": 360, "height": 700})
     assert page.evaluate("document.documentElement.scrollWidth") <= 360
+
+
+def test_quorum_keyspace_is_drawn_only_up_to_its_last_backup(
+    page: Page, cluster: Cluster, tmp_path: Path
+) -> None:
+    node = cluster.add()
+    node.cli("archive", "start", str(tmp_path / "archive"))
+    page.goto(node.console_url)
+    expect(page.locator("#archive")).to_contain_text("Last backup: 20")
+    # The window grows with the time, but the next backup is 1 hour away.
+    expect(page.locator("#archive .timeline span")).to_have_attribute(
+        "style", re.compile(r"inset: 0\S* 100(\.0)?% ")
+    )

@@ -4,6 +4,8 @@ use chrono::{DateTime, SecondsFormat};
 
 /// Versions that are further ahead of the time make restores miss recent writes.
 pub(crate) const AHEAD_MS_MAX: u64 = 5000;
+/// A chain that is further ahead of the time ends, instead of waiting for it.
+pub(crate) const SETBACK_MS_MAX: u64 = 60_000;
 
 pub(crate) fn version_of(time_ms: u64) -> u64 {
     time_ms.saturating_mul(1000)

@@ -30,7 +30,7 @@ pub(crate) fn open(host: &dyn Host, target: &str) -> Result<Repository> {
     host.open(target).map(|(store, key)| Repository { store, key })
 }
 
-/// Keeps a target open, so that its connections are reused.
+/// Keeps a target open, so that its settings and its key are not read for each request.
 #[derive(Default)]
 pub(crate) struct OpenTarget(Mutex<Option<(String, Instant, Repository)>>);
 

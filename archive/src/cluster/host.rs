@@ -120,6 +120,9 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the bytes per second that scans may read, if clients keep the cluster busy.
     fn scan_rate_max(&self) -> Option<u64>;
 
+    /// Returns whether every node that can lead knows of shifted versions.
+    fn can_shift(&self) -> bool;
+
     /// Opens a target with the current credentials and key of this node.
     fn open(&self, target: &str) -> Result<(Arc<dyn Store>, Option<Key>)>;
 

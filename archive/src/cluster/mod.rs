@@ -6,5 +6,5 @@ mod record;
 mod settings;
 
 pub use host::{Bounds, ChangePage, Digests, Hold, Host, Replicas, ScanPage};
-pub use record::{Record, Report};
+pub use record::{Record, Report, VERSIONING_WARNING};
 pub use settings::Settings;

@@ -1,9 +1,11 @@
 //! The state of the archive in the metadata log. This is a stored format.
 
 use super::settings::Settings;
-use crate::base::time::format_time;
+use crate::base::time::{AHEAD_MS_MAX, format_time, version_of};
+use crate::format::shift::{Shift, time_of};
 use crate::format::windows::KeyspaceReport;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A log that is further behind is a problem.
 const LAG_MS_MAX: u64 = 60_000;
@@ -20,6 +22,8 @@ pub struct Report {
     /// One copy of the changes that wait for their upload, without up to 1 segment of each tablet.
     pub backlog_bytes: u64,
     pub(crate) errors: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_versioned: bool,
 }
 
 /// The settings and the progress of the archive.
@@ -47,9 +51,46 @@ pub struct Record {
     pub(crate) is_new: bool,
     /// Someone waits until the logs have reached this time.
     pub(crate) flush_ms: u64,
+    /// The line of the raft keyspaces whose versions are ahead of the time, and their IDs. They
+    /// share it, so that their transactions stay whole.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) shift: Option<(Shift, BTreeSet<u32>)>,
 }
 
+/// The warning about a bucket that keeps deleted files.
+pub const VERSIONING_WARNING: &str = "the bucket has versioning, so pruning frees no space and \
+    erases nothing without a lifecycle rule; give the prefix one with NoncurrentVersionExpiration \
+    and ExpiredObjectDeleteMarker";
+
 impl Record {
+    /// Returns the conditions that the operator should know of, but that need no alert.
+    pub fn warnings(&self) -> Vec<String> {
+        let is_shifted = |it: &&KeyspaceReport| {
+            !it.is_dropped && self.shift.as_ref().is_some_and(|(_, ids)| ids.contains(&it.id))
+        };
+        let shifted = self.report.keyspaces.iter().filter(is_shifted).map(|it| {
+            format!(
+                "the versions of keyspace {:?} are ahead of the time, because the clocks were; \
+                 until it catches up, a restore can also have the writes up to the next upload",
+                it.name
+            )
+        });
+        let versioning = self.report.is_versioned.then(|| VERSIONING_WARNING.to_owned());
+        versioning.into_iter().chain(shifted).collect()
+    }
+
+    /// Shifts a keyspace whose `newest` version is ahead of the `time`.
+    pub(crate) fn add_shifted(&mut self, keyspace: u32, newest: u64, time: u64) {
+        let start = Shift { version: newest, time };
+        let current = self.shift.take().filter(|(shift, _)| !shift.has_ended(time));
+        let (mut shift, mut keyspaces) = current.unwrap_or((start, BTreeSet::new()));
+        if time_of(Some(shift), newest) > time + version_of(AHEAD_MS_MAX) {
+            shift = start;
+        }
+        keyspaces.insert(keyspace);
+        self.shift = Some((shift, keyspaces));
+    }
+
     /// Returns the conditions that need the operator's attention.
     pub fn problems(&self, now_ms: u64) -> Vec<String> {
         if !self.is_running {

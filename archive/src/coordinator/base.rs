@@ -5,9 +5,10 @@ use super::errors::Source;
 use super::scope::Scope;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::span::Span;
-use crate::base::time::version_of;
+use crate::base::time::{SETBACK_MS_MAX, version_of};
 use crate::format::catalog::{Base, Chain};
 use crate::format::file::Node;
+use crate::format::shift::time_of;
 use crate::format::slice::Slice;
 use crate::repository::tree;
 use crate::worker::task::{Copied, LANE_COUNT, Task};
@@ -18,8 +19,6 @@ use treering_client::unstable::tablet_of;
 
 /// A page ends with the part in which it reaches this many slices, or the age of a round.
 const PAGE_SLICE_COUNT: usize = 1024;
-/// A chain without a log ends if it is further ahead of the time.
-const SETBACK_MS_MAX: u64 = 60_000;
 
 pub(super) struct Bases<'a>(pub(super) Scope<'a>);
 
@@ -49,7 +48,9 @@ impl Bases<'_> {
         loop {
             // Otherwise all further backups would get times in the future.
             let limit = version_of(context.host.now_ms() + SETBACK_MS_MAX);
-            if !definition.is_raft() && draft.chain(keyspace, |it| it.end > limit) {
+            if !definition.is_raft()
+                && draft.chain(keyspace, |it| it.end > limit || it.true_end.is_some())
+            {
                 return ErrorKind::Gap.with_message("the cluster time has gone back");
             }
             let result = match draft.chain(keyspace, |chain| self.due_base(chain)) {
@@ -100,7 +101,7 @@ impl Bases<'_> {
             if !definition.is_raft() {
                 base.end =
                     base.end.max(chain.end + 1000).max(version_of(context.host.now_ms() + 1));
-                chain.end = base.end;
+                chain.extend_to(base.end);
             }
             chain.pending = None;
             chain.bases.push(base);
@@ -136,7 +137,8 @@ impl Bases<'_> {
             context.errors.clear(Source::Base(keyspace));
             let mut last = first;
             for Copied { slice, version, uploaded_bytes } in part {
-                (base.end, last) = (base.end.max(version), slice.span.last_token());
+                base.end = base.end.max(time_of(context.shift(keyspace), version));
+                last = slice.span.last_token();
                 base.bytes += slice.files().map(|file| file.bytes).sum::<u64>();
                 base.uploaded_bytes += uploaded_bytes;
                 slices.extend((!slice.layers.is_empty()).then_some(slice));

@@ -5,12 +5,13 @@ use crate::base::error::{ErrorKind, Result};
 use crate::cluster::access::{OpenTarget, update_record};
 use crate::cluster::{Host, Record, Settings};
 use crate::format::definition::Definition;
+use crate::format::shift::Shift;
 use crate::repository::Repository;
 use crate::worker::task::Destination;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -26,13 +27,20 @@ pub(super) struct Context<'a> {
     pub(super) run_id: u64,
     pub(super) errors: Errors,
     target: OpenTarget,
+    shift: Option<(Shift, BTreeSet<u32>)>,
 }
 
 impl<'a> Context<'a> {
     pub(super) fn new(host: &'a dyn Host, record: &Record) -> Context<'a> {
         let Record { archive_id, run_id, .. } = *record;
         let (errors, target) = Default::default();
-        Context { host, settings: record.settings.clone(), archive_id, run_id, errors, target }
+        let (settings, shift) = (record.settings.clone(), record.shift.clone());
+        Context { host, settings, archive_id, run_id, errors, target, shift }
+    }
+
+    /// Returns the line of a keyspace whose versions are ahead of the time.
+    pub(super) fn shift(&self, keyspace: u32) -> Option<Shift> {
+        self.shift.as_ref().filter(|it| it.1.contains(&keyspace)).map(|it| it.0)
     }
 
     pub(super) fn repository(&self) -> Result<Repository> {

@@ -66,7 +66,8 @@ impl<'a> Dispatcher<'a> {
 
     pub(super) async fn send<T: DeserializeOwned>(&self, node: u64, task: &Task) -> Result<T> {
         let (peer, queued) = (self.peer(node), Instant::now());
-        let lanes = if let Task::Log { .. } = task { &peer.log_lanes } else { &peer.slice_lanes };
+        let is_log = matches!(task, Task::Log { .. } | Task::ShiftedLog { .. });
+        let lanes = if is_log { &peer.log_lanes } else { &peer.slice_lanes };
         let _lane = lanes.acquire().await;
         // Otherwise each queued task would wait for its own timeout.
         if peer.failed.get() > Some(queued) {

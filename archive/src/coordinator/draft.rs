@@ -97,7 +97,7 @@ impl Draft {
             keyspace.definition.clone_from(definition);
             (keyspace.seen_ms, keyspace.is_dropped) = (keyspace.seen_ms.max(now_ms), false);
             if let Some(chain) = keyspace.open.as_mut().filter(|_| !definition.is_raft()) {
-                chain.end = chain.end.max(version_of(now_ms));
+                chain.extend_to(version_of(now_ms));
             }
         }
     }
@@ -109,6 +109,8 @@ impl Draft {
         catalog.clock_ms = now_ms.min(catalog.clock_ms + CLOCK_SPEED_MAX * elapsed_ms);
         catalog.committed_ms = now_ms;
         catalog.expire();
+        let chains = catalog.keyspaces.values_mut().flat_map(Keyspace::chains_mut);
+        chains.for_each(|chain| chain.check_leaps(now_ms));
         let uploads = self.uploads.borrow();
         let uploads = uploads.iter().filter_map(Weak::upgrade).map(|it| *it);
         let uploads = uploads.filter(|it| *it < sequence).collect();

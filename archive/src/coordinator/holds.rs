@@ -6,10 +6,11 @@ use super::context::{Context, POLL_INTERVAL};
 use super::errors::Source;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::span::{Span, fit_lowest, widen};
-use crate::base::time::{AHEAD_MS_MAX, version_of};
-use crate::cluster::{Bounds, Hold, Host};
+use crate::base::time::{AHEAD_MS_MAX, SETBACK_MS_MAX, version_of};
+use crate::cluster::{Bounds, Hold, Host, Record};
 use crate::format::catalog::Catalog;
 use crate::format::definition::Definition;
+use crate::format::shift::{time_of, version_at};
 use futures_util::{StreamExt, stream};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ const TOTAL_DEPTH: usize = 256;
 /// The result of a round in one keyspace.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// The version that was closed.
+    /// The version that was closed, or its time if the keyspace is shifted.
     pub(super) closed: u64,
     /// The position of each tablet that has responded.
     pub(super) latest: Vec<Option<u64>>,
@@ -151,29 +152,47 @@ impl Holds {
         Definition { name, tablets, .. }: &Definition,
         now_ms: u64,
     ) -> Result<()> {
-        let (host, closed) = (context.host, version_of(now_ms));
+        let (host, closed, shift) = (context.host, version_of(now_ms), context.shift(keyspace));
+        // A new shift restarts the coordinator.
+        if shift.is_some_and(|it| it.has_ended(closed)) {
+            let end = |it: &mut Record| _ = it.shift.take_if(|it| it.0.has_ended(closed));
+            return context.update(None, end).await;
+        }
         let (released, count) = (self.released(context, keyspace, name), *tablets);
         let released = fit_lowest(&released, count as usize);
         let requests = stream::iter(0..count).map(async |tablet| {
             let _permit = self.requests.acquire().await;
             let released = released.get(tablet as usize).copied().unwrap_or(0);
             let hold = Hold { id: self.id, ttl_ms: HOLD_MS, released };
-            host.bounds(keyspace, &Span::tablet(tablet, count), closed, hold).await
+            host.bounds(keyspace, &Span::tablet(tablet, count), version_at(shift, closed), hold)
+                .await
         });
         let results: Vec<Result<Bounds>> = requests.buffered(DEPTH).collect().await;
         let latest = Vec::from_iter(results.iter().map(|it| Some(it.as_ref().ok()?.latest)));
         let newest = latest.iter().flatten().max().copied().unwrap_or(0);
+        let now_ms = host.now_ms();
+        let ahead_ms = (time_of(shift, newest) / 1000).saturating_sub(now_ms);
+        if ahead_ms > SETBACK_MS_MAX && host.can_shift() {
+            tracing::warn!(keyspace = name, ahead_ms, "the archive shifts versions to the time");
+            let add = |it: &mut Record| it.add_shifted(keyspace, newest, version_of(now_ms));
+            return context.update(None, add).await;
+        }
         self.with(keyspace, |held| {
             held.bytes = results.iter().flatten().map(|bounds| bounds.held_bytes).sum();
             held.surveys.send_replace(Rc::new(Survey { closed, latest }));
         });
         results.into_iter().try_for_each(|result| result.map(drop))?;
-        match (newest / 1000).saturating_sub(host.now_ms()) {
+        match ahead_ms {
             0..=AHEAD_MS_MAX => Ok(()),
-            ahead_ms => Err(ErrorKind::Unavailable.with_message(format!(
+            _ => Err(ErrorKind::Unavailable.with_message(format!(
                 "its versions are {} s ahead of the cluster time, because the clocks were; writes \
-                 become restorable that much later",
-                ahead_ms / 1000
+                 become restorable that much later{}",
+                ahead_ms / 1000,
+                if ahead_ms > SETBACK_MS_MAX {
+                    ", or after `treering upgrade finalize`"
+                } else {
+                    ""
+                }
             ))),
         }
     }

@@ -5,7 +5,7 @@ use super::holds::Survey;
 use super::scope::Scope;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::span::{Span, widen};
-use crate::format::catalog::Chain;
+use crate::format::catalog::{Chain, Keyspace};
 use crate::repository::tree;
 use crate::worker::task::{LogRange, Logged, Task};
 use futures_util::future::join_all;
@@ -31,8 +31,11 @@ async fn next_survey(surveys: &mut Receiver<Rc<Survey>>) -> Rc<Survey> {
 impl Log<'_> {
     /// Starts a chain at the present, unless one is open.
     pub(super) async fn open_chain(&self) {
-        let Scope { holds, draft, keyspace, definition, .. } = self.0;
-        let mut surveys = holds.subscribe(keyspace);
+        let Scope { context, holds, draft, keyspace, definition, .. } = self.0;
+        let (mut surveys, shift) = (holds.subscribe(keyspace), context.shift(keyspace));
+        if draft.keyspace(keyspace, |it| it.open.as_ref().is_some_and(|it| it.shift != shift)) {
+            draft.keyspace(keyspace, Keyspace::close_chain);
+        }
         while draft.keyspace(keyspace, |it| it.open.is_none()) {
             let survey = match definition.is_raft() {
                 true => next_survey(&mut surveys).await,
@@ -42,9 +45,10 @@ impl Log<'_> {
             let chain = positions.map(|positions| Chain {
                 positions,
                 end: survey.closed,
+                shift,
                 ..Chain::default()
             });
-            draft.keyspace(keyspace, |it| it.open = chain);
+            draft.keyspace(keyspace, |it| chain.map(|chain| it.open_chain(chain)));
         }
     }
 
@@ -68,12 +72,15 @@ impl Log<'_> {
 
     async fn advance(&self, survey: &Survey) -> Result<()> {
         let Scope { context, draft, dispatcher, keyspace, definition, .. } = self.0;
+        if draft.chain(keyspace, |it| it.true_end.is_some() && it.end <= survey.closed) {
+            return Err(ErrorKind::Gap.with_message("the cluster time had gone back"));
+        }
         let (sequence, mut shares) = (draft.begin_upload(), BTreeMap::<u64, Vec<_>>::new());
         // The chain, the survey and the definition each follow a split at their own time.
         let latest = widen(&survey.latest, definition.tablets as usize);
-        let (positions, end) = draft.chain(keyspace, |chain| {
+        let positions = draft.chain(keyspace, |chain| {
             chain.positions = widen(&chain.positions, latest.len());
-            (chain.positions.clone(), chain.end)
+            chain.positions.clone()
         });
         let (count, latest) = (positions.len() as u32, widen(&latest, positions.len()));
         for (tablet, (after, latest)) in positions.into_iter().zip(latest).enumerate() {
@@ -87,7 +94,7 @@ impl Log<'_> {
         let errors = join_all(uploads).await.into_iter().filter_map(Result::err);
         let error = errors.max_by_key(|error| error.kind == ErrorKind::Gap);
         if error.is_none() && survey.latest.iter().all(Option::is_some) {
-            draft.chain(keyspace, |chain| chain.end = end.max(survey.closed));
+            draft.chain(keyspace, |chain| chain.extend_to(survey.closed));
             draft.changed.notify_one();
             if draft.chain(keyspace, |chain| chain.is_restorable()) {
                 context.errors.clear(Source::Backlog(keyspace));
@@ -108,7 +115,11 @@ impl Log<'_> {
         let (mut result, mut failure_count) = (Ok(()), 0);
         while !share.is_empty() && failure_count < FAILURE_COUNT_MAX {
             let ranges = share.iter().take(RANGE_COUNT_MAX).map(|it| it.1.clone()).collect();
-            let task = Task::Log { destination: context.destination(sequence), keyspace, ranges };
+            let destination = context.destination(sequence);
+            let task = match context.shift(keyspace) {
+                None => Task::Log { destination, keyspace, ranges },
+                Some(shift) => Task::ShiftedLog { destination, keyspace, ranges, shift },
+            };
             let logged: Logged = dispatcher.send(node, &task).await?;
             draft.chain(keyspace, |chain| {
                 chain.log.extend(logged.node);

@@ -35,6 +35,7 @@ pub async fn coordinate(host: &dyn Host) -> Infallible {
         let is_same = |other: &Record| {
             (other.is_running, other.run_id, other.hold_id, &other.settings)
                 == (record.is_running, record.run_id, record.hold_id, &record.settings)
+                && other.shift == record.shift
         };
         let change = async {
             while is_same(&host.record()) {

@@ -15,7 +15,7 @@ use crate::format::catalog::{Catalog, Keyspace};
 use crate::format::definition::Definition;
 use crate::format::file::catalog_name;
 use crate::format::windows::KeyspaceReport;
-use crate::repository::{catalogs, to_json};
+use crate::repository::{Repository, catalogs, to_json};
 use std::convert::Infallible;
 use tokio::time::{sleep, timeout};
 
@@ -135,10 +135,11 @@ impl Session<'_> {
 
     async fn keep_committing(&self) -> Result<Infallible> {
         let (context, round, mut stamp) = (self.context, self.context.settings.round(), self.id);
+        let mut writer = catalogs::Writer::default();
         loop {
             let now_ms = context.host.now_ms();
             let catalog = self.draft.next(stamp, now_ms);
-            self.commit(&catalog).await?;
+            let is_versioned = self.commit(&mut writer, &catalog).await?.store.is_versioned();
             if context.errors.has_lasted(Source::Catalog, round) {
                 // The outage explains these errors. One with another cause occurs again.
                 context
@@ -150,7 +151,7 @@ impl Session<'_> {
             let publishing = context.update(Some(self.id), |record| {
                 (record.stamps, record.is_new) = (vec![stamp, catalog.stamp], false);
                 record.report.keyspaces = limited_reports(&catalog);
-                record.report.committed_ms = now_ms;
+                (record.report.committed_ms, record.report.is_versioned) = (now_ms, is_versioned);
                 record.report.errors = context.lasting_errors();
             });
             publishing.await?;
@@ -165,7 +166,7 @@ impl Session<'_> {
     }
 
     /// Retries while the target fails, so that the uploads since the last commit are not lost.
-    async fn commit(&self, catalog: &Catalog) -> Result<()> {
+    async fn commit(&self, writer: &mut catalogs::Writer, catalog: &Catalog) -> Result<Repository> {
         let (context, sequence) = (self.context, catalog.sequence);
         let mut sealed = None;
         loop {
@@ -174,11 +175,12 @@ impl Session<'_> {
                 let sealed = sealed.get_or_insert_with(|| {
                     repository.seal(&catalog_name(sequence), &to_json(catalog))
                 });
-                catalogs::commit(&repository, sequence, sealed.clone()?).await
+                let is_committed = writer.commit(&repository, sequence, sealed.clone()?).await?;
+                Result::Ok(is_committed.then_some(repository))
             };
             match attempt.await {
-                Ok(true) => return Ok(()),
-                Ok(false) => {
+                Ok(Some(repository)) => return Ok(repository),
+                Ok(None) => {
                     let message = "another node has written the catalog";
                     return Err(ErrorKind::Unavailable.with_message(message));
                 }

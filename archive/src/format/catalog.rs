@@ -2,16 +2,19 @@
 
 use super::definition::Definition;
 use super::file::Tree;
-use crate::base::time::version_of;
+use super::shift::Shift;
+use super::windows::Window;
+use crate::base::time::{SETBACK_MS_MAX, version_of};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A point stays restorable for this fraction of the retention after it has left the window, so
 /// that a restore in progress can finish.
-const GRACE_DIVISOR: u64 = 8;
+pub(crate) const GRACE_DIVISOR: u64 = 8;
 /// A log gets a new base at this many files, or once it exceeds both its base and this size.
 const LOG_FILE_COUNT_MAX: u64 = 16_384;
 const LOG_BYTES_MIN: u64 = 64 << 20;
+const LEAP_COUNT_MAX: usize = 8;
 /// The most bases within the retention. Each takes about 200 bytes of every catalog.
 pub(crate) const BASE_COUNT_MAX: u64 = 1500;
 
@@ -77,6 +80,18 @@ pub(crate) struct Chain {
     /// The growth of the log since the last base began.
     pub(crate) new_files: u64,
     pub(crate) new_bytes: u64,
+    /// The line by which its versions were converted to times.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shift: Option<Shift>,
+    /// The last leaps of `end`, which outages or jumps of the clocks have caused.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) leaps: Vec<(u64, u64)>,
+    /// The start of a leap that the clocks have undone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) true_end: Option<u64>,
+    /// The periods that need a file which the last sweep has not found.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) lost: Vec<Window>,
 }
 
 /// A scan of a keyspace. It has each entry as of some version from `start` to `end`.
@@ -103,6 +118,22 @@ impl Chain {
         })
     }
 
+    /// Raises the `end`.
+    pub(crate) fn extend_to(&mut self, end: u64) {
+        if self.end > 0 && end.saturating_sub(self.end) > version_of(SETBACK_MS_MAX / 2) {
+            self.leaps.drain(..self.leaps.len().saturating_sub(LEAP_COUNT_MAX - 1));
+            self.leaps.push((self.end, end));
+        }
+        self.end = self.end.max(end);
+    }
+
+    /// Records whether the time has gone back into a leap.
+    pub(crate) fn check_leaps(&mut self, now_ms: u64) {
+        let (now, limit) = (version_of(now_ms), version_of(now_ms + SETBACK_MS_MAX));
+        let undone = self.leaps.iter().find(|(from, to)| *from <= now && now < *to);
+        self.true_end = self.true_end.or(undone.filter(|_| self.end > limit).map(|it| it.0));
+    }
+
     pub(crate) fn is_restorable(&self) -> bool {
         self.bases.first().is_some_and(|base| base.end.div_ceil(1000) <= self.end / 1000)
     }
@@ -116,6 +147,18 @@ impl Keyspace {
 
     pub(crate) fn chains(&self) -> impl DoubleEndedIterator<Item = &Chain> {
         self.closed.iter().chain(&self.open)
+    }
+
+    pub(crate) fn chains_mut(&mut self) -> impl Iterator<Item = &mut Chain> {
+        self.closed.iter_mut().chain(&mut self.open)
+    }
+
+    /// Starts a chain. The hole before it counts as its first leap.
+    pub(crate) fn open_chain(&mut self, chain: Chain) {
+        let end = self.closed.last().map_or(0, |previous| previous.end.min(chain.end));
+        let mut opened = Chain { end, ..chain };
+        opened.extend_to(chain.end);
+        self.open = Some(opened);
     }
 
     pub(crate) fn close_chain(&mut self) {

@@ -20,15 +20,28 @@ pub(crate) const FILE_BYTES_MAX: u64 = 128 << 20;
 const MAGIC: &[u8] = b"TRAR";
 const VERSION: u8 = 1;
 const SALT_BYTES: usize = 32;
-const KEY_FILE_BYTES_MAX: u64 = 1024;
+const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// The secret of an encrypted archive.
+/// The secrets of an encrypted archive.
 #[derive(Clone)]
-pub struct Key(pub(crate) [u8; 32]);
+pub struct Key {
+    /// Encrypts new files.
+    pub(crate) current: Secret,
+    /// Only decrypt.
+    pub(crate) others: Vec<Secret>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Secret(pub(crate) [u8; 32]);
 
 impl Key {
-    /// Reads a file with 64 hexadecimal digits.
+    #[cfg(any(test, feature = "fuzz"))]
+    pub(crate) const fn new(secret: [u8; 32]) -> Key {
+        Key { current: Secret(secret), others: Vec::new() }
+    }
+
+    /// Reads a file with 64 hexadecimal digits per line. The first line encrypts.
     pub fn read(path: &Path) -> Result<Key> {
         let refuse = |cause: &dyn std::fmt::Display| {
             let message = format!("cannot use the archive key {}: {cause}", path.display());
@@ -40,16 +53,26 @@ impl Key {
             return Err(ErrorKind::Invalid.with_message("--archive-key takes a file, not the key"));
         }
         std::fs::File::open(path)
-            .and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text))
+            .and_then(|file| file.take(KEY_FILE_BYTES_MAX + 1).read_to_end(&mut text))
             .map_err(|error| refuse(&error))?;
-        let digits = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).trim_ascii();
+        if text.len() as u64 > KEY_FILE_BYTES_MAX {
+            return Err(refuse(&format!("it is larger than {} KiB", KEY_FILE_BYTES_MAX >> 10)));
+        }
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+        let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
         // The decoder's error would quote the secret.
-        hex::decode_to_slice(digits, &mut key).map_err(|_| {
-            refuse(&"it must have 64 hexadecimal digits, as from `openssl rand -hex 32`")
-        })?;
-        Ok(Key(key))
+        let decode = |line| hex::decode_to_slice(line, &mut key).ok().map(|()| Secret(key));
+        let secrets: Option<Vec<_>> = lines.filter(|it| !it.is_empty()).map(decode).collect();
+        match secrets.as_deref() {
+            Some([current, others @ ..]) => Ok(Key { current: *current, others: others.into() }),
+            _ => Err(refuse(
+                &"each line must have 64 hexadecimal digits, as from `openssl rand -hex 32`",
+            )),
+        }
     }
+}
 
+impl Secret {
     fn id(&self) -> [u8; 8] {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), b"treering key id");
         *tag.as_ref().first_chunk().expect("a tag has 32 bytes")
@@ -76,7 +99,7 @@ pub(crate) fn seal(name: &str, key: Option<&Key>, contents: &[u8]) -> Result<Byt
     let mut file = Vec::with_capacity(capacity);
     file.extend_from_slice(MAGIC);
     file.extend([VERSION, key.is_some().into()]);
-    let cipher = key.map(|key| {
+    let cipher = key.map(|Key { current: key, .. }| {
         let mut salt = [0; SALT_BYTES];
         getrandom::fill(&mut salt).expect("the kernel provides random numbers");
         file.extend(key.id().into_iter().chain(salt));
@@ -113,7 +136,9 @@ pub(crate) fn open(name: &str, path: &str, key: Option<&Key>, file: Bytes) -> Re
         (VERSION, 1, Some(key)) => {
             let parts = rest.split_at_mut_checked(8 + SALT_BYTES);
             let (header, sealed) = parts.ok_or_else(|| corrupt("no header"))?;
-            let Some(salt) = header.strip_prefix(&key.id()) else {
+            let ((id, salt), mut keys) =
+                (header.split_at(8), key.others.iter().chain([&key.current]));
+            let Some(key) = keys.rfind(|it| it.id() == id) else {
                 return refuse("is encrypted with a different key; check --archive-key");
             };
             let (key, nonce) = key.derive(salt);

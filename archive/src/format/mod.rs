@@ -12,6 +12,7 @@ pub(crate) mod changes;
 pub(crate) mod definition;
 pub(crate) mod envelope;
 pub(crate) mod file;
+pub(crate) mod shift;
 pub(crate) mod slice;
 pub(crate) mod summary;
 pub(crate) mod windows;

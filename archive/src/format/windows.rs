@@ -1,7 +1,7 @@
 //! The times that a catalog can restore.
 
 use super::catalog::{Catalog, Chain, Keyspace};
-use crate::base::time::format_time;
+use crate::base::time::{SETBACK_MS_MAX, format_time};
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display};
 use treering_client::proto::{ArchivedKeyspace, archived_keyspace};
@@ -14,6 +14,21 @@ pub struct Window {
     pub first_ms: u64,
     /// The latest time.
     pub last_ms: u64,
+}
+
+impl Window {
+    /// Returns the parts that are in none of the `periods`, which must be in order.
+    pub(crate) fn without(mut self, periods: &[Window]) -> Vec<Window> {
+        let mut parts = Vec::new();
+        for period in periods.iter().filter(|it| it.first_ms <= self.last_ms) {
+            if self.first_ms < period.first_ms {
+                parts.push(Window { last_ms: period.first_ms - 1, ..self });
+            }
+            self.first_ms = self.first_ms.max(period.last_ms.saturating_add(1));
+        }
+        parts.extend((self.first_ms <= self.last_ms).then_some(self));
+        parts
+    }
 }
 
 impl Display for Window {
@@ -83,14 +98,40 @@ impl Catalog {
         windows
     }
 
+    /// Returns the last time of a chain that is known to be right, if the clocks were set back.
+    /// The writes while they were ahead have later times than they should.
+    pub(crate) fn last_true_ms(&self, keyspace: &Keyspace, chain: &Chain) -> Option<u64> {
+        let latest = keyspace.chains().next_back().filter(|it| !std::ptr::eq(*it, chain));
+        let later_ms = latest.map_or(self.committed_ms, |it| {
+            it.bases.first().or(it.pending.as_ref()).map_or(it.end, |base| base.start) / 1000
+        });
+        let is_ahead = later_ms > 0 && chain.end / 1000 > later_ms + SETBACK_MS_MAX;
+        chain.true_end.map(|it| it / 1000).or(is_ahead.then_some(later_ms))
+    }
+
+    /// Like [`Catalog::windows`], without the times that are known to be damaged or wrong.
+    fn good_windows<'a>(&self, keyspace: &'a Keyspace) -> Vec<(Window, &'a Chain)> {
+        let windows = self.windows(keyspace).into_iter().flat_map(|(mut window, chain)| {
+            window.last_ms = self.last_true_ms(keyspace, chain).unwrap_or(window.last_ms);
+            window.without(&chain.lost).into_iter().map(move |part| (part, chain))
+        });
+        windows.collect()
+    }
+
     /// Describes the keyspaces in the order of their IDs.
     pub(crate) fn reports(&self) -> Vec<KeyspaceReport> {
         let reports = self.keyspaces.iter().map(|(id, keyspace)| {
-            let (windows, is_continuous) = (self.windows(keyspace), keyspace.definition.is_raft());
-            let chain = windows.last().map(|(_, chain)| *chain);
-            let base = chain.and_then(|chain| chain.bases.last());
-            let protected =
-                if is_continuous { chain.map(|it| it.end) } else { base.map(|it| it.start) };
+            let (windows, is_continuous) =
+                (self.good_windows(keyspace), keyspace.definition.is_raft());
+            let base = windows.last().and_then(|(window, chain)| {
+                let is_whole = window.last_ms == chain.end / 1000;
+                chain.bases.iter().rfind(|it| is_whole || it.end.div_ceil(1000) <= window.last_ms)
+            });
+            let protected_ms = match is_continuous {
+                true => windows.last().map(|(window, _)| window.last_ms),
+                false => base.map(|it| it.start / 1000),
+            };
+            let chains = self.windows(keyspace).into_iter().map(|(_, chain)| chain);
             let pending = keyspace.open.as_ref().and_then(|chain| chain.pending.as_ref());
             let token = pending.map(|base| base.pages.last().map_or(0, |page| page.last));
             KeyspaceReport {
@@ -98,8 +139,8 @@ impl Catalog {
                 name: keyspace.definition.name.clone(),
                 is_continuous,
                 is_dropped: keyspace.is_dropped,
-                protected_ms: protected.unwrap_or(0) / 1000,
-                base_count: windows.iter().map(|(_, chain)| chain.bases.len() as u32).sum(),
+                protected_ms: protected_ms.unwrap_or(0),
+                base_count: chains.map(|chain| chain.bases.len() as u32).sum(),
                 base_bytes: base.map_or(0, |it| it.bytes),
                 base_uploaded_bytes: base.map_or(0, |it| it.uploaded_bytes),
                 pending_percent: token.map(|token| (token / (u64::MAX / 100)) as u32),

@@ -3,7 +3,7 @@
 use super::files::{READ_DEPTH, Repository};
 use super::tree;
 use crate::base::error::{Error, Result};
-use crate::format::catalog::Chain;
+use crate::format::catalog::{Base, Chain};
 use crate::format::file::{File, Tree};
 use crate::format::slice::Slice;
 use futures_util::{StreamExt, stream};
@@ -24,6 +24,11 @@ impl Inventory {
         inventory.add(repository, pages, true).await?;
         inventory.add(repository, chain.log.clone(), false).await?;
         Ok(inventory)
+    }
+
+    pub(super) async fn of_base(repository: &Repository, base: &Base) -> Result<Inventory> {
+        let mut inventory = Inventory::default();
+        inventory.add(repository, base.pages.clone(), true).await.map(|()| inventory)
     }
 
     async fn add(&mut self, repository: &Repository, mut nodes: Tree, is_base: bool) -> Result<()> {

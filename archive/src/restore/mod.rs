@@ -7,14 +7,17 @@ mod selection;
 pub use point::{Point, ReadOptions};
 
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::time::format_time;
 use crate::format::catalog::{Catalog, Marker};
 use crate::format::envelope::Key;
-use crate::format::file::MARKER;
-use crate::format::windows::KeyspaceReport;
+use crate::format::file::{FILES, File, MARKER};
+use crate::format::windows::{KeyspaceReport, Window};
+use crate::repository::damage::lost_periods;
 use crate::repository::inventory::Inventory;
 use crate::repository::{READ_DEPTH, Repository, catalogs};
 use crate::storage::Store;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use selection::Selected;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -63,6 +66,11 @@ impl Archive {
         self.repository.key.is_some()
     }
 
+    /// Returns whether the bucket keeps deleted files as old versions.
+    pub fn is_versioned(&self) -> bool {
+        self.repository.store.is_versioned()
+    }
+
     /// Extends the windows to the times that have expired but are not pruned yet, so that a restore
     /// that has begun can finish.
     #[must_use]
@@ -88,9 +96,44 @@ impl Archive {
     pub async fn points(&self, name: Option<&str>, at_ms: Option<u64>) -> Result<Vec<Point>> {
         let mut points = Vec::new();
         for selected in selection::select(&self.catalog, name, at_ms)? {
-            points.push(Point::load(self.repository.clone(), selected).await?);
+            let last_true_ms = self.catalog.last_true_ms(selected.keyspace, selected.chain);
+            let mut point = Point::load(self.repository.clone(), selected).await?;
+            point.loss = last_true_ms.filter(|it| *it < point.at_ms).map(|last_ms| {
+                format!(
+                    "keyspace {:?} may lack writes after {}, because the clocks were ahead then",
+                    point.definition.name,
+                    format_time(last_ms)
+                )
+            });
+            points.push(point);
         }
         Ok(points)
+    }
+
+    /// Returns the latest time before the [`Archive::points`] that need a bad file, unless one of
+    /// their keyspaces has none. Files are bad if they are missing or truncated, or if the `error`
+    /// of a restore names them.
+    pub async fn last_intact_ms(
+        &self,
+        name: Option<&str>,
+        at_ms: Option<u64>,
+        error: &str,
+    ) -> Result<Option<u64>> {
+        let listing = self.repository.store.list(FILES);
+        let files = listing.try_filter_map(async |(name, bytes)| Ok(File::parse(&name, bytes)));
+        let files: BTreeSet<File> = files.try_collect().await?;
+        let is_bad = |file: &File| !files.contains(file) || error.contains(&file.name());
+        let mut times = Vec::new();
+        for Selected { keyspace, at_ms, .. } in selection::select(&self.catalog, name, at_ms)? {
+            let mut last_ms = None;
+            for (window, chain) in self.catalog.windows(keyspace) {
+                let lost = lost_periods(&self.repository, chain, &is_bad).await?;
+                let parts = Window { last_ms: window.last_ms.min(at_ms), ..window }.without(&lost);
+                last_ms = last_ms.max(parts.last().map(|part| part.last_ms));
+            }
+            times.extend((last_ms != Some(at_ms)).then_some(last_ms));
+        }
+        Ok(times.into_iter().min().flatten())
     }
 
     /// Reads every file of the keyspaces with `name`, or of all. Calls `report` with the size of

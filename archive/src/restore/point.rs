@@ -61,6 +61,10 @@ pub struct Point {
     pub at_ms: u64,
     /// For a keyspace without a log, the period in which its entries were read.
     pub scanned: Option<Window>,
+    /// The writes before `at_ms` that it may lack.
+    pub loss: Option<String>,
+    /// Whether it may have writes from after `at_ms`, up to the next upload of the log.
+    pub is_shifted: bool,
     repository: Repository,
     slices: Vec<Slice>,
     log: Vec<File>,
@@ -86,6 +90,8 @@ impl Point {
             definition: keyspace.definition.clone(),
             at_ms,
             scanned: (!keyspace.definition.is_raft()).then_some(scanned),
+            loss: None,
+            is_shifted: chain.shift.is_some(),
             log: log.into_iter().map(|node| node.file).collect(),
             repository,
             slices,

@@ -5,6 +5,7 @@ use super::name;
 use super::s3::{Bucket, Config};
 use super::store::Store;
 use crate::base::error::{Error, ErrorKind, Result};
+use parking_lot::Mutex;
 use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -35,7 +36,7 @@ impl Location {
         }
     }
 
-    /// Opens the target without accessing it. A directory ignores `s3_config`.
+    /// Opens the target for a command, without accessing it. A directory ignores `s3_config`.
     pub fn open(&self, s3_config: Option<&Path>) -> Result<Arc<dyn Store>> {
         Ok(match self.directory() {
             Some(path) => Arc::new(Directory::new(path)),
@@ -46,15 +47,46 @@ impl Location {
     /// Opens a bucket with the settings in the file `s3_config`, or else in the environment. It
     /// reads the system's certificates and sends no request. Fails for a directory.
     pub fn open_bucket(&self, s3_config: Option<&Path>) -> Result<Bucket> {
+        let mut config = read_config(s3_config)?;
+        config.is_patient = true;
+        self.open_with(&config)
+    }
+
+    fn open_with(&self, config: &Config) -> Result<Bucket> {
         let Kind::S3 { bucket, prefix } = &self.0 else {
             return Err(ErrorKind::Invalid.with_message(format!("{self} is not an s3:// URL")));
         };
-        let environment = |name: &str| std::env::var(name).ok().filter(|it| !it.is_empty());
-        let config = match s3_config {
-            Some(path) => Config::read(path)?,
-            None => Config::from_environment(&environment),
-        };
-        Bucket::open(bucket, prefix, &config, &environment)
+        Bucket::open(bucket, prefix, config, &variable)
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|it| !it.is_empty())
+}
+
+fn read_config(path: Option<&Path>) -> Result<Config> {
+    path.map_or_else(|| Ok(Config::from_environment(&variable)), Config::read)
+}
+
+/// Opens targets for a node. It keeps the last bucket, with its connections and the credentials of
+/// its role, until the settings change.
+#[derive(Default)]
+pub struct Opener(Mutex<Option<Opened>>);
+
+type Opened = (Location, Config, Arc<dyn Store>);
+
+impl Opener {
+    /// Like [`Location::open`], but requests fail within seconds, because the node repeats them.
+    pub fn open(&self, location: &Location, s3_config: Option<&Path>) -> Result<Arc<dyn Store>> {
+        if location.directory().is_some() {
+            return location.open(None);
+        }
+        let (config, mut last) = (read_config(s3_config)?, self.0.lock());
+        if let Some((.., store)) = last.as_ref().filter(|it| it.0 == *location && it.1 == config) {
+            return Ok(Arc::clone(store));
+        }
+        let store = Arc::new(location.open_with(&config)?);
+        Ok(Arc::clone(&last.insert((location.clone(), config, store)).2))
     }
 }
 

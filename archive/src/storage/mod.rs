@@ -8,6 +8,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use location::Location;
+pub use location::{Location, Opener};
 pub use s3::{Bucket, ObjectReader, ObjectWriter};
 pub use store::Store;

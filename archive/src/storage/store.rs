@@ -13,6 +13,11 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the URL or the path of a file for messages, or for `""` that of the target.
     fn describe(&self, name: &str) -> String;
 
+    /// Returns true if earlier responses have shown that deleted files remain as old versions.
+    fn is_versioned(&self) -> bool {
+        false
+    }
+
     /// Reads a file. Fails with `Missing` if it does not exist, and with `Corrupt`, before reading
     /// it, if it exceeds `bytes_max`.
     async fn get(&self, name: &str, bytes_max: u64) -> Result<Bytes>;

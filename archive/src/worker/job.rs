@@ -5,7 +5,7 @@ use super::throttle::Throttle;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::span::Span;
 use crate::cluster::{Host, ScanPage, Settings};
-use crate::format::file::{CATALOGS, File};
+use crate::format::file::File;
 use crate::repository::Repository;
 use futures_util::TryStreamExt;
 use prost::Message;
@@ -71,7 +71,7 @@ impl Job<'_> {
         let (name, store) = (self.upload(Vec::new()).await?.name(), &self.repository.store);
         let is_replaced = store.create(&name, "other".into()).await?;
         store.delete(vec![name]).await?;
-        store.list(CATALOGS).try_next().await?;
+        store.list("").try_next().await?;
         if is_replaced {
             return Err(ErrorKind::Invalid.with_message(format!(
                 "{} ignores conditional puts (If-None-Match), which an archive requires",

@@ -5,9 +5,15 @@ use super::task::{LogRange, Logged, READ_TIME_MAX};
 use crate::base::error::{ErrorKind, Result};
 use crate::format::changes::put_change;
 use crate::format::file::Node;
+use crate::format::shift::{Shift, time_of};
 use tokio::time::Instant;
 
-pub(super) async fn upload(job: &Job<'_>, keyspace: u32, ranges: &[LogRange]) -> Result<Logged> {
+pub(super) async fn upload(
+    job: &Job<'_>,
+    keyspace: u32,
+    ranges: &[LogRange],
+    shift: Option<Shift>,
+) -> Result<Logged> {
     let (mut contents, mut positions) = (Vec::new(), Vec::new());
     let (mut first, mut last) = (u64::MAX, 0);
     let (started, mut has_room) = (Instant::now(), true);
@@ -18,6 +24,7 @@ pub(super) async fn upload(job: &Job<'_>, keyspace: u32, ranges: &[LogRange]) ->
                 Ok(page) if page.position > position => {
                     position = page.position;
                     for (version, entry) in page.changes {
+                        let version = time_of(shift, version);
                         (first, last) = (first.min(version), last.max(version));
                         put_change(&mut contents, version, entry);
                     }

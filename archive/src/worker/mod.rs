@@ -71,7 +71,11 @@ impl Worker {
             }
             Task::Log { destination, keyspace, ranges } => {
                 let _lane = self.log_lanes.acquire().await;
-                to_json(&log::upload(&self.job(destination)?, keyspace, &ranges).await)
+                to_json(&log::upload(&self.job(destination)?, keyspace, &ranges, None).await)
+            }
+            Task::ShiftedLog { destination, keyspace, ranges, shift } => {
+                let _lane = self.log_lanes.acquire().await;
+                to_json(&log::upload(&self.job(destination)?, keyspace, &ranges, Some(shift)).await)
             }
             Task::Slice { destination, keyspace, has_digests, previous } => {
                 let _lane = self.slice_lanes.acquire().await;

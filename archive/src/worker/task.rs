@@ -4,6 +4,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::span::Span;
 use crate::cluster::Host;
 use crate::format::file::Node;
+use crate::format::shift::Shift;
 use crate::format::slice::Slice;
 use crate::repository::to_json;
 use serde::de::DeserializeOwned;
@@ -45,6 +46,8 @@ pub(crate) enum Task {
     Digests { keyspace: u32, first: u64, last: u64 },
     /// Uploads at most one file of changes, and returns [`Logged`].
     Log { destination: Destination, keyspace: u32, ranges: Vec<LogRange> },
+    /// Like `Log`, but stores times in place of versions. A node of 0.3.0 rejects it.
+    ShiftedLog { destination: Destination, keyspace: u32, ranges: Vec<LogRange>, shift: Shift },
     /// Brings a slice up to date, or the first part of it, and returns [`Copied`].
     Slice { destination: Destination, keyspace: u32, has_digests: bool, previous: Slice },
 }

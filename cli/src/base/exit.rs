@@ -65,7 +65,7 @@ impl From<treering_archive::Error> for CommandError {
             ErrorKind::Unavailable => Exit::Unavailable,
             _ => Exit::Failed,
         };
-        exit.with_message(error.message)
+        CommandError { is_bad_file: error.is_bad_file(), ..exit.with_message(error.message) }
     }
 }
 

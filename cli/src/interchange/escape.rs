@@ -103,16 +103,38 @@ fn to_base64_cell(bytes: &[u8]) -> String {
 
 /// Returns the further cells that a spreadsheet finds in `text` if it expects another delimiter.
 /// It ignores the quotes, and starts a cell after each of its own delimiters and each line break.
+/// The items of a list in a note are left out.
 fn hidden_cells(text: &str, delimiter: u8) -> impl Iterator<Item = &str> {
-    text.split(move |c| matches!(c, ';' | '\n' | '\r') || (c == ',' && delimiter != b',')).skip(1)
+    let is_end = move |c| matches!(c, ';' | '\n' | '\r') || (c == ',' && delimiter != b',');
+    text.split(is_end).skip(1).filter(|cell| !(is_list_item(cell) && text.contains('\n')))
 }
 
-/// Returns true if a spreadsheet would evaluate the text, unless it is a number or a phone number.
+/// Returns true for words such as `- call back`. As a formula, they refer to no function,
+/// program or file.
+fn is_list_item(text: &str) -> bool {
+    let Some(("-" | "+", item)) = text.trim().split_once(' ') else { return false };
+    let is_word = |word: &str| {
+        let mut parts = word.trim_end_matches(['.', ',', ':', '?', '!']).split(['\'', '-', '.']);
+        parts.all(|it| !it.is_empty() && it.chars().all(char::is_alphanumeric))
+    };
+    item.contains(char::is_alphabetic) && item.split_whitespace().all(is_word)
+}
+
+/// Returns true if a spreadsheet would evaluate the text, unless the result is the same number.
 fn is_formula(text: &str) -> bool {
-    let text = text.trim_start();
-    text.starts_with(FORMULA_STARTS)
-        && !text.bytes().all(|byte| b"0123456789.,/+-%() ".contains(&byte))
-        && text.parse::<f64>().is_err()
+    let Some(rest) = text.trim().strip_prefix(FORMULA_STARTS) else { return false };
+    let consists_of = |text: &str, others: &str| {
+        text.chars().all(|character| character.is_ascii_digit() || others.contains(character))
+    };
+    let is_number = consists_of(rest.strip_suffix('%').unwrap_or(rest), "., ")
+        || rest.starts_with(|c: char| c.is_ascii_digit()) && rest.parse::<f64>().is_ok();
+    // No operator joins the first 2 groups of `+1 (555) 010-0000`, unlike those of `+1-555-0100`.
+    let is_phone_number = rest.split_once(' ').is_some_and(|(country, number)| {
+        is_digits(country)
+            && number.starts_with(|c: char| c.is_ascii_digit() || c == '(')
+            && consists_of(number, "() ./-")
+    });
+    !(text.trim().starts_with(['+', '-']) && (is_number || is_phone_number))
 }
 
 /// Returns the bytes of a cell in an escaped row.
@@ -146,4 +168,42 @@ pub(super) fn is_rounded_number(text: &str) -> bool {
     whole.len() == 1
         && exponent.len() >= 2
         && [whole, fraction, exponent].into_iter().all(is_digits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: Escaping = Escaping { is_for_spreadsheet: true, is_for_terminal: false };
+
+    #[test]
+    fn table_escapes_arithmetic_but_not_numbers() {
+        for text in ["-1+1", "+1-555-0100", "-(1)", "-1/2", "-1 +1", "--1", "-inf", "=1", "- a"] {
+            assert_eq!(FILE.table_cell(text, b','), format!("'{text}"));
+        }
+        for text in ["-", "-1", "-1,5", "-1.5e-3", "-5%", "+4930123", "+1 (555) 010-0000", "1+1"] {
+            assert!(!FILE.changes_table_cell(text, b','), "{text}");
+        }
+    }
+
+    #[test]
+    fn note_with_a_list_stays_readable_unless_it_could_call_out() {
+        for note in ["To do:\n- call back", "Buy:\r\n  + 2 eggs, milk.\r\n- tea?\r\n"] {
+            assert!(!FILE.changes_table_cell(note, b','), "{note}");
+            assert_eq!(FILE.apply([note.as_bytes()], b','), ([note.into()], false));
+        }
+        for note in [
+            "a\n- SUM (A1) b",
+            "a\n- cmd|x!A0",
+            "a\n- A1&",
+            "a\n- A1+B1\nz",
+            "a\n- 'b.xlsx'!Name",
+            "a\n= b",
+            "a\n- 1+1",
+            "a;- b",
+        ] {
+            assert!(FILE.table_cell(note, b',').starts_with(BASE64_PREFIX), "{note}");
+            assert!(FILE.apply([note.as_bytes()], b',').0[0].starts_with(BASE64_PREFIX), "{note}");
+        }
+    }
 }

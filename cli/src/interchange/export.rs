@@ -117,7 +117,7 @@ impl Export {
     }
 
     fn encoder(&self, path: Option<&Path>) -> Result<Encoder> {
-        let format = Format::choose(self.format, path)?;
+        let format = Format::choose(self.format, path, false)?;
         format.check_csv_flags(&[
             ("--delimiter", self.delimiter.is_some()),
             ("--bom", self.bom),

@@ -1,6 +1,7 @@
 //! `treering import`: parses the input on one thread, and writes it in batches on another.
 
 use super::batch::Batch;
+use super::compression::CORRUPTION;
 use super::input::{Entry, InputError, InputOptions, Tallies};
 use super::reader::{self, Order, Parsed, ReadError, Source, receive_batch};
 use super::scheduler::Scheduler;
@@ -68,7 +69,7 @@ impl Import {
     pub(super) async fn run(self) -> Result<()> {
         let start = Instant::now();
         let path = self.file.as_deref().filter(|path| *path != Path::new("-"));
-        let format = Format::choose(self.format, path)?;
+        let format = Format::choose(self.format, path, true)?;
         format.check_csv_flags(&self.input.csv_flags())?;
         let stream: Box<dyn Read + Send> = match path {
             Some(path) => Box::new(File::open(path).map_err(CommandError::file(path))?),
@@ -198,6 +199,10 @@ impl Import {
         let cause = error.message;
         if self.dry_run {
             return error.exit.with_message(format!("{cause}. Nothing was written (--dry-run)"));
+        }
+        if cause.ends_with(CORRUPTION) {
+            state.next_line = self.input.from_line;
+            return error.exit.with_message(cause);
         }
         let batches = std::mem::take(&mut state.batches);
         let entries = batches.iter().map(Rc::as_ref).flat_map(|batch| {

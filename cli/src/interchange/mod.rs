@@ -3,6 +3,7 @@
 //! Both formats have one row per value. `docs/operating/import-export.md` specifies them.
 
 mod batch;
+mod compression;
 mod destination;
 mod encode;
 mod escape;
@@ -35,11 +36,12 @@ pub enum InterchangeCommand {
     /// export is not a snapshot. If a node fails, it continues on another. A file appears under its
     /// name only when it is complete.
     Export(export::Export),
-    /// Write the rows of a JSON Lines or CSV file to a keyspace
+    /// Write the rows of a JSON or CSV file to a keyspace
     ///
     /// Each row replaces the current values of its key, so the last row of a repeated key wins. The
     /// columns are key, value and optionally sort, and either ttl (seconds) or expires (RFC 3339).
     /// For any other table, pass --key-column, which stores each row as a JSON object.
+    /// JSON is one object per line or an array of objects. Gzip and Zstandard are decompressed.
     /// The import stops at the first error, and reports which lines were written.
     Import(import::Import),
 }
@@ -95,22 +97,30 @@ enum Format {
 
 impl Format {
     /// Returns `flag`, or else the format that the file's extension names. Pipes use JSON Lines.
-    /// A directory has no format.
-    fn choose(flag: Option<Format>, file: Option<&Path>) -> Result<Format> {
+    /// A directory has no format. Only an input may have a compression's extension after that.
+    fn choose(flag: Option<Format>, file: Option<&Path>, is_input: bool) -> Result<Format> {
         let is_directory = |path: &&Path| path.is_dir() || path.to_string_lossy().ends_with('/');
         if let Some(path) = file.filter(is_directory) {
             let message = format!("{} is a directory; name a file", path.display());
             return Err(Exit::Usage.with_message(message));
         }
         let (None, Some(file)) = (flag, file) else { return Ok(flag.unwrap_or(Format::Jsonl)) };
-        match extension(file).as_str() {
-            "jsonl" | "ndjson" | "json" => Ok(Format::Jsonl),
-            "csv" | "tsv" | "txt" => Ok(Format::Csv),
-            _ => Err(Exit::Usage.with_message(format!(
-                "{} does not end in .jsonl or .csv; pass --format jsonl or --format csv",
-                file.display()
-            ))),
-        }
+        let inner = compression::strip_extension(file);
+        let problem = match (extension(inner.unwrap_or(file)).as_str(), is_input) {
+            (_, false) if inner.is_some() => {
+                "names a compressed file; export to standard output, and pipe that to gzip or zstd"
+            }
+            ("jsonl" | "ndjson" | "json", _) => return Ok(Format::Jsonl),
+            ("csv" | "tsv" | "txt", _) => return Ok(Format::Csv),
+            ("xlsx" | "xlsm" | "xls" | "ods" | "numbers", true) => {
+                "is a workbook; save the sheet as \"CSV UTF-8\", and import that file"
+            }
+            ("xlsx" | "xlsm" | "xls" | "ods" | "numbers", false) => {
+                "names a workbook; export to a .csv file with --bom, which a spreadsheet opens"
+            }
+            _ => "does not end in .jsonl or .csv; pass --format jsonl or --format csv",
+        };
+        Err(Exit::Usage.with_message(format!("{} {problem}", file.display())))
     }
 
     /// Fails unless the format is CSV or none of the `flags` is set.
@@ -150,4 +160,26 @@ fn progress_counter(is_visible: bool) -> ProgressBar {
     let progress = if is_visible { ProgressBar::no_length() } else { ProgressBar::hidden() };
     let style = ProgressStyle::with_template("{human_pos} rows{msg}, {elapsed}");
     progress.with_style(style.expect("the progress template is valid"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extension_selects_the_format_or_names_the_remedy() {
+        let choose = |name, is_input| {
+            Format::choose(None, Some(Path::new(name)), is_input).map_err(|error| error.message)
+        };
+        assert_eq!(choose("trees.CSV.gz", true), Ok(Format::Csv));
+        assert_eq!(choose("trees.json.zst", true), Ok(Format::Jsonl));
+        for (name, is_input, remedy) in [
+            ("trees.gz", true, "--format"),
+            ("trees.csv.gz", false, "pipe that to gzip"),
+            ("trees.xlsx", true, "save the sheet as"),
+            ("trees.xlsx", false, "--bom"),
+        ] {
+            assert!(choose(name, is_input).unwrap_err().contains(remedy), "{name}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The thread that parses the input of an import, and the limits on how far it reads ahead.
 
 use super::Format;
+use super::compression::decompress;
 use super::input::{Entries, Entry, InputError, InputOptions, Tallies};
 use crate::base::output;
 use crate::base::system::wall_ms;
@@ -103,8 +104,10 @@ pub(super) fn spawn(
     let reader = Reader { sender, memory, runtime: Handle::current(), progress, tablet_count };
     std::thread::spawn(move || {
         let Source { stream, format, options } = source;
-        let (tallies, result) = match Entries::open(stream, format, options, &output::print_stderr)
-        {
+        let entries = decompress(stream)
+            .map_err(|error| InputError::of_read(1, &error))
+            .and_then(|stream| Entries::open(stream, format, options, &output::print_stderr));
+        let (tallies, result) = match entries {
             Ok(mut entries) => {
                 let result = match order {
                     Order::Input => reader.send_in_order(&mut entries),

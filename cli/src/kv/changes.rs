@@ -132,6 +132,7 @@ impl Changes {
         }
         let mut fields = common.change_fields(key, sort, value.as_ref(), *version);
         fields.insert("is_scanned".to_owned(), change.is_scanned.into());
+        fields.insert("is_expired".to_owned(), change.is_expired.into());
         if let Some(old) = &change.old_value {
             let old_fields = common.value_fields(old).into_iter();
             fields.extend(old_fields.map(|(name, value)| (format!("old_{name}"), value)));

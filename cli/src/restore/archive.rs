@@ -1,7 +1,8 @@
 //! An archive at one point in time as the source of a restore.
 
+use super::report::Findings;
 use super::source::{Contents, Moment, Source, Visitor};
-use crate::base::exit::{Exit, Result};
+use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::base::system::wall_ms;
 use crate::options::storage::StorageFlags;
@@ -32,6 +33,8 @@ pub(super) struct OpenArchive {
     store: Arc<dyn Store>,
     key: Option<Key>,
     archive: Archive,
+    /// The doubts about the last selection.
+    pub(super) findings: Findings,
 }
 
 /// Returns whether the windows that end before `at_ms` are all about to include it.
@@ -74,7 +77,13 @@ impl OpenArchive {
     pub(super) async fn open(location: Location, flags: &StorageFlags) -> Result<Option<Self>> {
         let (store, key) = (flags.store(&location)?, flags.key()?);
         let archive = Archive::open(Arc::clone(&store), key.clone()).await?;
-        Ok(archive.map(|archive| OpenArchive { location, store, key, archive }))
+        Ok(archive.map(|archive| OpenArchive {
+            location,
+            store,
+            key,
+            archive,
+            findings: Findings::default(),
+        }))
     }
 
     pub(super) fn identity(&self) -> String {
@@ -115,7 +124,30 @@ impl OpenArchive {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.reload().await?;
         }
-        Ok(self.source(self.archive.points(name, at_ms).await?))
+        let points = self.archive.points(name, at_ms).await?;
+        let shifted = points.iter().filter(|point| point.is_shifted).map(|point| {
+            format!(
+                "the versions of keyspace {:?} were ahead of the time, so it can also have later \
+                 writes, up to the next upload of the archive",
+                point.definition.name
+            )
+        });
+        self.findings = Findings {
+            warnings: self.warnings().into_iter().chain(shifted).collect(),
+            losses: points.iter().filter_map(|point| point.loss.clone()).collect(),
+        };
+        Ok(self.source(points))
+    }
+
+    /// Returns the latest time before `at_ms` that does not need the bad file of `error`.
+    pub(super) async fn last_intact_ms(
+        &self,
+        name: Option<&str>,
+        at_ms: Option<u64>,
+        error: &CommandError,
+    ) -> Option<u64> {
+        // If this fails too, the first error is reported.
+        self.archive.last_intact_ms(name, at_ms, &error.message).await.ok().flatten()
     }
 
     /// Describes what the latest time that all keyspaces have in common leaves out.

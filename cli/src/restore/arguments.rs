@@ -1,5 +1,6 @@
 //! The arguments of `treering restore`.
 
+use super::existing::Merge;
 use super::source::Contents;
 use super::time::Time;
 use crate::connection::Target;
@@ -42,12 +43,15 @@ pub(crate) struct Restore {
     /// also brings back entries that were deleted or expired after the backup
     #[arg(long, conflicts_with = "overwrite")]
     pub(super) merge: bool,
+    /// With --merge, also replace the entries whose values were written before those in the backup
+    #[arg(long, requires = "merge")]
+    pub(super) replace_older: bool,
     /// Continue an interrupted restore with the same arguments, even after more than 1 hour. Its
     /// remaining entries replace those with the same key
     #[arg(long, conflicts_with_all = ["verify", "overwrite", "merge"])]
     pub(super) resume: bool,
     /// Continue although some data cannot be restored, such as tablets that are in no node backup
-    /// or the rest of a transaction
+    /// or the rest of a transaction. If a file of an archive is bad, restore the last intact time
     #[arg(long)]
     pub(super) accept_loss: bool,
     #[command(flatten)]
@@ -64,6 +68,10 @@ impl Restore {
     /// entries of an earlier run may have changed.
     pub(super) fn is_in_place(&self) -> bool {
         self.overwrite || self.merge
+    }
+
+    pub(super) fn merge(&self) -> Option<Merge> {
+        self.merge.then_some(if self.replace_older { Merge::AbsentOrOlder } else { Merge::Absent })
     }
 
     /// Returns a text that is equal for 2 runs only if one can continue the other.

@@ -1,5 +1,5 @@
-//! Writes the entries of a raft keyspace that have no value. Whatever the verdict of such a write,
-//! its entry has a value afterwards.
+//! Writes the entries of a raft keyspace that still have no value, or still their older one.
+//! Whatever the verdict of such a write, its entry is no older than the backup afterwards.
 
 use crate::base::exit;
 use crate::base::system::{operation_id, wall_ms};
@@ -21,18 +21,20 @@ use treering_client::wire::kv_client;
 /// The number of repeated writes that one batch has in flight.
 const RETRY_COUNT_MAX: usize = 16;
 
-/// Writes `entries` together, and then those that have failed one by one.
-pub(super) async fn put_if_absent(
+/// Writes `entries` together, and then those that have failed one by one. `versions` are their
+/// expected versions in the cluster.
+pub(super) async fn put_if_unchanged(
     session: Session<'_>,
     entries: &[Entry],
+    versions: &[Option<u64>],
     options: WriteOptions,
 ) -> exit::Result<()> {
     let (keyspace, attempts) = (session.keyspace, WriteAttempts::default());
-    let put = |entry| {
+    let put = |(entry, &version)| {
         let options = WriteOptions { operation: operation_id()?, ..options };
-        Ok(PutIfAbsent { keyspace, entry, options, attempts, is_done: false })
+        Ok(ConditionalPut { keyspace, entry, version, options, attempts, is_done: false })
     };
-    let mut puts = entries.iter().map(put).collect::<exit::Result<Vec<_>>>()?;
+    let mut puts = entries.iter().zip(versions).map(put).collect::<exit::Result<Vec<_>>>()?;
     if puts.len() > 1 {
         session.call((), async |to, call| send_all(&mut puts, to, call).await).await?;
     }
@@ -41,22 +43,25 @@ pub(super) async fn put_if_absent(
     calls.buffer_unordered(RETRY_COUNT_MAX).try_collect().await
 }
 
-struct PutIfAbsent<'a> {
+struct ConditionalPut<'a> {
     keyspace: &'a str,
     entry: &'a Entry,
+    version: Option<u64>,
     options: WriteOptions,
     attempts: WriteAttempts,
     is_done: bool,
 }
 
-impl PutIfAbsent<'_> {
+impl ConditionalPut<'_> {
     fn begin_attempt(&mut self) -> TransactRequest {
         let Entry { key, sort, values, .. } = self.entry;
         let Value { value, expires_ms, .. } = &values[0];
         // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
         let ttl_ms = expires_ms.saturating_sub(wall_ms()).max((*expires_ms).min(1));
         let action = Some(step::Action::Put(step::Put { value: value.clone(), ttl_ms }));
-        let expected = Some(condition::Expected::Exists(false));
+        let expected = Some(
+            self.version.map_or(condition::Expected::Exists(false), condition::Expected::Version),
+        );
         TransactRequest {
             keyspace: self.keyspace.to_owned(),
             key: key.clone(),
@@ -84,7 +89,7 @@ impl PutIfAbsent<'_> {
 
 /// Makes one attempt of each unfinished put on a `Pipe` stream, so that they share log entries.
 async fn send_all(
-    puts: &mut [PutIfAbsent<'_>],
+    puts: &mut [ConditionalPut<'_>],
     channel: Channel,
     call: Request<()>,
 ) -> Result<(), Status> {

@@ -3,13 +3,15 @@
 //! A thread reads the backup into batches, several of which are written at once.
 //!
 //! A merge never replaces a concurrent write. It adds siblings instead, or in a raft keyspace
-//! writes each entry on the condition that it is absent.
+//! writes each entry on the condition that it has not changed. Only an older entry of a quorum
+//! keyspace is replaced unconditionally.
 
 use super::batches::{self, Batch};
+use super::conditional;
+use super::existing::{self, Merge};
 use super::keyspace::Plan;
 use super::progress::{Checkpoint, Frontier};
 use super::source::Source;
-use super::{conditional, existing};
 use crate::base::exit::{Exit, Result};
 use crate::base::system::run_detached;
 use crate::connection::bulk_loads::has_loads;
@@ -35,12 +37,12 @@ const WINDOW_COUNT_MAX: usize = 64;
 const TARGET_LATENCY: Duration = Duration::from_secs(1);
 
 /// Writes the entries of a keyspace that follow `start`, and passes each later checkpoint to
-/// `record`. A merge skips the entries that have a value in the cluster.
+/// `record`. A merge skips the entries that the cluster keeps.
 pub(super) fn keyspace<'a>(
     connection: &'a Connection,
     source: &'a Arc<dyn Source>,
     plan: &'a Plan,
-    is_merge: bool,
+    merge: Option<Merge>,
     bar: &'a ProgressBar,
     start: Checkpoint,
     record: &'a mut dyn FnMut(&Checkpoint),
@@ -70,14 +72,18 @@ pub(super) fn keyspace<'a>(
             let token = entries.first().map_or(0, |entry| token_of(&entry.key));
             let tablet = routes.tablets.get(tablet_of(token, routes.tablets.len()));
             let session = session.at_node_or(node, tablet.map_or(&[], |it| &it.members));
-            if is_merge {
-                end.counts.keep(existing::remove(session, &mut entries).await?);
+            let mut replaced = Vec::new();
+            if let Some(merge) = merge {
+                let kept;
+                (kept, replaced) = existing::remove(session, &mut entries, merge).await?;
+                end.counts.keep(kept);
             }
-            if is_merge && routes.is_raft {
-                conditional::put_if_absent(session, &entries, options).await?;
+            if merge.is_some() && routes.is_raft {
+                conditional::put_if_unchanged(session, &entries, &replaced, options).await?;
             } else {
                 // A merge keeps a concurrent write as a sibling, except with the `local` engine.
-                write_entries(&writer, node, &entries, is_merge && node.is_none()).await?;
+                let keeps_values = |index| node.is_none() && replaced.get(index) == Some(&None);
+                write_entries(&writer, node, &entries, keeps_values).await?;
             }
             bar.inc(bytes);
             Ok((number, end, weight, started.elapsed()))
@@ -113,9 +119,10 @@ async fn write_entries(
     writer: &Writer<'_>,
     node: Option<u64>,
     entries: &[Entry],
-    keeps_values: bool,
+    keeps_values: impl Fn(usize) -> bool,
 ) -> Result<()> {
-    let job = entries.iter().map(|it| (token_of(&it.key), it.values.len(), keeps_values));
+    let job = entries.iter().enumerate();
+    let job = job.map(|(index, it)| (token_of(&it.key), it.values.len(), keeps_values(index)));
     // A backup has the newest value first.
     let row = |index: usize, unwritten_count: usize| {
         let Entry { key, sort, values, .. } = &entries[index];

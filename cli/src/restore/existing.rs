@@ -5,12 +5,13 @@
 
 use super::source::Counts;
 use crate::base::exit::Result;
+use crate::base::system::wall_ms;
 use crate::connection::session::{Session, strict_quorum};
 use bytes::Bytes;
-use foldhash::HashSet;
+use foldhash::HashMap;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use treering_client::proto::scan_response::Entry;
-use treering_client::proto::{GetRequest, ScanRequest, Segment};
+use treering_client::proto::{GetRequest, ScanRequest, Segment, Value};
 use treering_client::unstable::{Pages, token_of};
 use treering_client::wire::kv_client;
 
@@ -19,6 +20,7 @@ const KEYS_PER_ENTRY_MAX: usize = 8;
 const KEY_COUNT_MIN: usize = 64;
 /// The number of point reads of one batch that are in flight at once.
 const READ_COUNT_MAX: usize = 16;
+const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// Divides entries in token order into up to 3 groups, each with a scan that covers it.
 fn plan_scans(entries: &[Entry]) -> Vec<(&[Entry], ScanRequest)> {
@@ -38,48 +40,86 @@ fn plan_scans(entries: &[Entry]) -> Vec<(&[Entry], ScanRequest)> {
     entries.chunk_by(|a, b| index_of(a) == index_of(b)).map(|it| (it, scan(it))).collect()
 }
 
-/// Removes the entries that have a value at a strict `QUORUM`, and returns their counts.
-pub(super) async fn remove(session: Session<'_>, entries: &mut Vec<Entry>) -> Result<Counts> {
-    let mut have_values = Vec::with_capacity(entries.len());
+/// The entries that a merge writes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Merge {
+    Absent,
+    AbsentOrOlder,
+}
+
+/// The time of the last write of an entry, and in a raft keyspace its version.
+type Stamp = (u64, u64);
+
+fn stamp_of(values: &[Value]) -> Option<Stamp> {
+    values.iter().map(|value| (value.written_ms, value.version)).max()
+}
+
+/// Removes the entries that the cluster keeps, as of a strict `QUORUM`, and returns their counts.
+/// Also returns the version that each remaining entry replaces, if it has a value there.
+pub(super) async fn remove(
+    session: Session<'_>,
+    entries: &mut Vec<Entry>,
+    merge: Merge,
+) -> Result<(Counts, Vec<Option<u64>>)> {
+    let mut stamps = Vec::with_capacity(entries.len());
     for (group, scan) in plan_scans(entries) {
-        match scan_keys(session, scan, KEY_COUNT_MIN + KEYS_PER_ENTRY_MAX * group.len()).await? {
-            Some(keys) => {
-                let exists = |it: &Entry| keys.contains(&(it.key.clone(), it.sort.clone()));
-                have_values.extend(group.iter().map(exists));
+        let scan = ScanRequest { keys_only: merge == Merge::Absent, ..scan };
+        match scan_stamps(session, scan, KEY_COUNT_MIN + KEYS_PER_ENTRY_MAX * group.len()).await? {
+            Some(found) => {
+                let find = |it: &Entry| found.get(&(it.key.clone(), it.sort.clone())).copied();
+                stamps.extend(group.iter().map(find));
             }
             None => {
-                let reads = stream::iter(group).map(|entry| has_value(session, entry));
-                have_values.extend(reads.buffered(READ_COUNT_MAX).try_collect::<Vec<_>>().await?);
+                let reads = stream::iter(group).map(|entry| read_stamp(session, entry));
+                stamps.extend(reads.buffered(READ_COUNT_MAX).try_collect::<Vec<_>>().await?);
             }
         }
     }
-    let (mut have_values, mut skipped) = (have_values.into_iter(), Counts::default());
-    for mut entry in entries.extract_if(.., |_| have_values.next() == Some(true)) {
+    let (mut stamps, mut skipped, mut versions) =
+        (stamps.into_iter(), Counts::default(), Vec::new());
+    // A time in the future is from a wrong clock, and says nothing about the order.
+    let now_ms = wall_ms() + CLOCK_TOLERANCE_MS;
+    let is_newer =
+        |entry: &Entry, stamp| stamp_of(&entry.values).filter(|it| it.0 <= now_ms) > stamp;
+    let is_kept = |entry: &mut Entry| {
+        let stamp = stamps.next().flatten();
+        let is_kept = stamp.is_some() && (merge == Merge::Absent || !is_newer(entry, stamp));
+        versions.extend((!is_kept).then_some(stamp.map(|(_, version)| version)));
+        is_kept
+    };
+    for mut entry in entries.extract_if(.., is_kept) {
         skipped.admit(&mut entry, 0);
     }
-    Ok(skipped)
+    Ok((skipped, versions))
 }
 
-/// Returns the keys and sort keys that a scan finds, or `None` if it reaches `limit`.
-async fn scan_keys(
+/// Returns the entries that a scan finds by key and sort key, or `None` if it reaches `limit`.
+async fn scan_stamps(
     session: Session<'_>,
     scan: ScanRequest,
     limit: usize,
-) -> Result<Option<HashSet<(Bytes, Bytes)>>> {
+) -> Result<Option<HashMap<(Bytes, Bytes), Stamp>>> {
     let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
-    let scan = ScanRequest { keyspace, options, keys_only: true, limit: limit as u64, ..scan };
-    let (mut pages, mut keys) = (Pages::new(session.failover(), scan), HashSet::default());
+    let scan = ScanRequest { keyspace, options, limit: limit as u64, ..scan };
+    let (mut pages, mut found) = (Pages::new(session.failover(), scan), HashMap::default());
     while let Some(page) = pages.next().await.map_err(|error| session.explain(error))? {
-        keys.extend(page.entries.into_iter().map(|entry| (entry.key, entry.sort)));
+        for Entry { key, sort, values, .. } in page.entries {
+            // Shared keys would keep the values of their page in memory.
+            let [key, sort] = [key, sort].map(|it| Bytes::copy_from_slice(&it));
+            found.insert((key, sort), stamp_of(&values).unwrap_or_default());
+        }
     }
-    Ok((keys.len() < limit).then_some(keys))
+    Ok((found.len() < limit).then_some(found))
 }
 
-async fn has_value(session: Session<'_>, Entry { key, sort, .. }: &Entry) -> Result<bool> {
+async fn read_stamp(
+    session: Session<'_>,
+    Entry { key, sort, .. }: &Entry,
+) -> Result<Option<Stamp>> {
     let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
     let get = GetRequest { keyspace, key: key.clone(), sort: sort.clone(), options };
     let send = async |channel, request| kv_client(channel).get(request).await;
-    Ok(!session.call(get, send).await?.get_ref().values.is_empty())
+    Ok(stamp_of(&session.call(get, send).await?.get_ref().values))
 }
 
 #[cfg(test)]

@@ -90,12 +90,11 @@ impl Input {
         at_ms: Option<u64>,
         status: Option<&ArchiveStatus>,
     ) -> Result<(Selection, Findings)> {
-        let (source, warnings) = match self {
-            Input::Archive(it) => (it.select(name, at_ms, status).await?, it.warnings()),
-            Input::Backup(source) => (Arc::clone(source), Vec::new()),
+        let (source, mut findings) = match self {
+            Input::Archive(it) => (it.select(name, at_ms, status).await?, it.findings.clone()),
+            Input::Backup(source) => (Arc::clone(source), Findings::default()),
         };
         let selection = Selection::new(source, name)?;
-        let mut findings = Findings { warnings, losses: Vec::new() };
         selection.keyspaces.iter().for_each(|contents| contents.report_gaps(&mut findings));
         if let (Input::Archive(archive), None, None) = (self, name, at_ms) {
             findings.losses.extend(archive.newer_data(&selection.keyspaces));

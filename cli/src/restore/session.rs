@@ -16,6 +16,7 @@ use crate::connection::cluster::Connection;
 use crate::options::factor::Factor;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
+use treering_archive::base::time::format_time;
 
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -64,7 +65,7 @@ pub(super) async fn run(
                  were dropped since; omit --resume to start a new one",
             ));
         }
-        None => session.begin(input, at_ms, factor).await?,
+        None => session.begin_intact(input, at_ms, factor).await?,
     };
     session.save(&mut job.progress);
     if let Err(error) = until_interrupted(session.write(&mut job)).await {
@@ -97,18 +98,48 @@ impl Session<'_> {
         selection.keyspaces.iter().map(plan).collect()
     }
 
+    /// Like [`Session::begin`]. If the time needs a bad file of an archive, names the last one that
+    /// does not, or with `--accept-loss` selects it.
+    async fn begin_intact(
+        &mut self,
+        mut input: Input,
+        mut at_ms: Option<u64>,
+        factor: Option<Factor>,
+    ) -> Result<Job> {
+        let (name, mut losses) = (self.arguments.keyspace.as_deref(), Vec::new());
+        loop {
+            let error = match self.begin(&mut input, at_ms, factor.as_ref(), losses).await {
+                Err(error) if error.is_bad_file => error,
+                result => return result,
+            };
+            let Input::Archive(archive) = &input else { return Err(error) };
+            at_ms = archive.last_intact_ms(name, at_ms, &error).await;
+            let Some(time) = at_ms.map(format_time) else { return Err(error) };
+            let extent = if name.is_some() { "" } else { " in all keyspaces (see --keyspace)" };
+            losses = vec![format!(
+                "{}, so the restore must return to the last intact time {time}{extent}",
+                error.message
+            )];
+            if !self.arguments.accept_loss {
+                Findings { warnings: Vec::new(), losses: losses.clone() }.accept(false)?;
+            }
+        }
+    }
+
     /// Performs all checks of a new restore, and then sets up its keyspaces.
     async fn begin(
         &mut self,
-        mut input: Input,
+        input: &mut Input,
         at_ms: Option<u64>,
-        factor: Option<Factor>,
+        factor: Option<&Factor>,
+        losses: Vec<String>,
     ) -> Result<Job> {
         self.file.discard();
         let (arguments, connection) = (self.arguments, &self.connection);
         let (name, archive) = (arguments.keyspace.as_deref(), connection.status.archive.as_ref());
         let (selection, mut findings) = input.select(name, at_ms, archive).await?;
-        let plans = self.plan(&selection, factor.as_ref(), &mut findings)?;
+        findings.losses.extend(losses);
+        let plans = self.plan(&selection, factor, &mut findings)?;
         for plan in &plans {
             plan.check_tables(connection, None).await?;
             if !arguments.is_in_place() {
@@ -226,7 +257,8 @@ impl Session<'_> {
                 }
             };
             let source = &selection.source;
-            copy::keyspace(connection, source, plan, arguments.merge, &bar, start, record).await?;
+            copy::keyspace(connection, source, plan, arguments.merge(), &bar, start, record)
+                .await?;
         }
         Ok(())
     }
@@ -234,6 +266,7 @@ impl Session<'_> {
     fn add_remedy(&self, CommandError { exit, message, .. }: CommandError) -> CommandError {
         let remedy = match self.file.path() {
             Some(_) => "run the same command again to resume it",
+            None if self.arguments.replace_older => "run it again with --merge --replace-older",
             None if self.arguments.merge => "run it again with --merge",
             None => "run it again with --overwrite",
         };

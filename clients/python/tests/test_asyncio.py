@@ -5,8 +5,9 @@ import contextlib
 import inspect
 
 import pytest
-from launcher import Node
+from launcher import Node, wait_until
 from nodes import TIMEOUT
+from proxy import Proxy, hang
 
 from treering import AsyncClient, Client, Put
 
@@ -80,3 +81,25 @@ def test_client_serves_one_event_loop_after_another(cluster: list[Node], key: by
     asyncio.run(client.put(key, "600"))
     assert asyncio.run(client.get(key)).text == "600"
     asyncio.run(client.close())
+
+
+def test_task_that_is_cancelled_while_it_releases_a_lock_frees_it(proxy: Proxy, key: bytes) -> None:
+    async def main() -> None:
+        options = {"keyspace": "ledger", "discovery": False, "timeout": TIMEOUT}
+        async with AsyncClient(proxy.address, **options) as client:
+
+            async def hold() -> None:
+                async with client.lock(key, ttl=3600):
+                    proxy.faults["Transact"].append(hang)
+                    leaving.set()
+
+            leaving, task = asyncio.Event(), asyncio.create_task(hold())
+            await leaving.wait()
+            await asyncio.to_thread(wait_until, lambda: not proxy.faults["Transact"])
+            assert task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            async with client.lock(key, wait=TIMEOUT):
+                pass
+
+    asyncio.run(main())

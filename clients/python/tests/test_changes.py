@@ -25,7 +25,10 @@ def test_scan_and_cursor_cover_every_change(shop: Client, key: bytes) -> None:
     version = shop.delete(keys[0]).version
     (change,) = shop.changes(prefix=key, cursor=scan.cursor)
     assert (change.key, change.value, change.version) == (keys[0], None, version)
-    assert change.is_old_known and change.old.value == b"1"
+    assert change.is_old_known and change.old.value == b"1" and not change.is_expired
+    expiries = shop.changes(prefix=keys[0], start="now", follow=True)
+    shop.put(keys[0], "2", ttl=0.01)
+    assert next(it for it in expiries if it.value is None).is_expired
 
 
 def test_broken_stream_repeats_and_omits_nothing(proxied: Client, proxy: Proxy, key: bytes) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from treering import Client, DecodeError
+from treering import Client, DecodeError, InvalidRequestError
 
 
 def test_objects_are_stored_as_json(trees: Client, key: bytes) -> None:
@@ -18,3 +18,14 @@ def test_objects_are_stored_as_json(trees: Client, key: bytes) -> None:
         trees.put(key, data)
         with pytest.raises(DecodeError, match=key.decode()):
             view.get(key)
+
+
+def test_update_rejects_a_function_that_only_changes_its_argument(
+    trees: Client, key: bytes
+) -> None:
+    view = trees.json()
+    view.put(key, {"tags": []})
+    for function in [lambda it: it.update(age=36), lambda it: it["tags"].append(1)]:
+        with pytest.raises(InvalidRequestError, match="return the new value"):
+            view.update(key, function)
+    assert view.get(key) == {"tags": []}

@@ -29,8 +29,14 @@ def test_waiter_acquires_after_the_release(proxied: Client, proxy: Proxy, key: b
     assert waiting.result() and second.token > first.token
     assert not first.is_held and not first.wait_lost()
     shop, write = proxied.keyspace("shop"), Transaction(key).increment("")
-    with pytest.raises(treering.ConditionFailedError):
+    with pytest.raises(treering.ConditionFailedError, match="no longer held") as lost:
         shop.transact(first.guard(write))
+    assert isinstance(lost.value, LockLostError) and lost.type is treering.GuardFailedError
+    with pytest.raises(LockLostError):
+        shop.transact(first.guard(Transaction(key).require("", exists=True).increment("")))
+    with pytest.raises(treering.ConditionFailedError) as other:
+        shop.transact(second.guard(write).require("", exists=True))
+    assert other.type is treering.ConditionFailedError
     assert shop.transact(second.guard(write)).counter(0) == 1
     proxied.close()
     assert second.wait_lost(TIMEOUT)
@@ -87,5 +93,27 @@ def test_unknown_acquisition_is_withdrawn(proxied: Client, proxy: Proxy, key: by
     ledger = proxied.keyspace("ledger")
     proxy.faults["Transact"] += [lose_response, reject("FORGOTTEN")]
     with pytest.raises(treering.UnknownOutcomeError):
-        ledger.lock(key, ttl=3600).acquire()
+        ledger.lock(key, ttl=3600, wait=0).acquire()
     wait_until(lambda: not ledger.get(key))
+
+
+def test_wait_outlasts_an_outage(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    ledger = proxied.keyspace("ledger")
+    ledger.ping()
+    impatient = ledger.with_options(timeout=1)
+    proxy.faults["Transact"] += [hang] * 2
+    with impatient.lock(key, ttl=3600, wait=TIMEOUT) as lock:
+        assert lock.token == ledger.get(key).version and not proxy.faults["Transact"]
+    proxy.faults["Transact"] += [hang] * 100
+    with pytest.raises((treering.UnavailableError, treering.UnknownOutcomeError)):
+        impatient.lock(key, wait=0.1).acquire()
+
+
+def test_waiter_replaces_its_own_unknown_acquisition(
+    proxied: Client, proxy: Proxy, key: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ledger = proxied.keyspace("ledger")
+    monkeypatch.setattr(lease.Lease, "_withdraw", AsyncMock())
+    proxy.faults["Transact"] += [lose_response, reject("FORGOTTEN")]
+    with ledger.lock(key, ttl=3600, wait=TIMEOUT) as lock:
+        assert lock.token == ledger.get(key).version and not proxy.requests["Watch"]

@@ -825,6 +825,9 @@ pub mod changes_response {
         /// True for an entry from the scan of START_SCAN.
         #[prost(bool, tag = "7")]
         pub is_scanned: bool,
+        /// True if the entry has expired instead of being deleted. Requires cluster version 4.
+        #[prost(bool, tag = "8")]
+        pub is_expired: bool,
     }
 }
 /// One operation: exactly one field of the two oneofs must be set. The oneofs are separate so that
@@ -2052,6 +2055,10 @@ pub struct SetTabletsResponse {}
 pub struct DropKeyspaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// If true, the call fails with ABORTED and changes nothing, unless the archive has every
+    /// write of the keyspace. The message describes the loss. Releases up to 0.3.0 ignore it.
+    #[prost(bool, tag = "2")]
+    pub refuse_loss: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropKeyspaceResponse {}
@@ -2165,6 +2172,10 @@ pub struct StartArchiveRequest {
     /// The size of the changes that may wait for their upload. The default follows the free space.
     #[prost(uint64, optional, tag = "5")]
     pub backlog_bytes: ::core::option::Option<u64>,
+    /// If true, the call fails with ABORTED and changes nothing if the retention would delete
+    /// points at once. The message describes the loss. Releases up to 0.3.0 ignore it.
+    #[prost(bool, tag = "6")]
+    pub refuse_loss: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StopArchiveRequest {
@@ -2212,6 +2223,9 @@ pub struct ArchiveStatus {
     /// The current cluster time.
     #[prost(uint64, tag = "11")]
     pub now_ms: u64,
+    /// The conditions that the operator should know of, but that raise no alert.
+    #[prost(string, repeated, tag = "12")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ArchivedKeyspace {

@@ -78,7 +78,7 @@ function columns({ keyspaces, interval_ms, now_ms }) {
 }
 
 /** @param {ArchivedKeyspace} keyspace */
-function restorable({ windows }) {
+function restorable({ windows, is_continuous, protected_ms }) {
   const [first, last] = [windows[0], windows.at(-1)];
   if (!first || !last) return html("span", { class: "muted" }, "No complete copy");
   const holes = windows.flatMap(({ last_ms }, index) => {
@@ -88,16 +88,19 @@ function restorable({ windows }) {
   const label = html("summary", {}, badge(`Except ${plural(holes.length, "hole")}`, "warning"));
   return [
     period(first.first_ms, last.last_ms),
+    !is_continuous &&
+      html("p", { class: "muted" }, `Last backup: ${new Date(protected_ms).toISOString()}`),
     holes.length > 0 && html("details", {}, label, holes),
   ];
 }
 
-/** Draws the windows. Their times are always printed beside it.
+/** Draws the windows up to the last archived write. Their times are always printed beside it.
  * @param {ArchivedKeyspace} keyspace @param {number} startMs @param {number} endMs */
-function timeline({ windows }, startMs, endMs) {
+function timeline({ windows, protected_ms }, startMs, endMs) {
   const share = (/** @type {number} */ ms) => `${((100 * ms) / (endMs - startMs)).toFixed(1)}%`;
-  const bars = windows.map(({ first_ms, last_ms }) =>
-    html("span", { style: `inset: 0 ${share(endMs - last_ms)} 0 ${share(first_ms - startMs)}` }),
-  );
+  const bars = windows.map(({ first_ms, last_ms }) => {
+    const right = share(endMs - Math.max(first_ms, Math.min(last_ms, protected_ms)));
+    return html("span", { style: `inset: 0 ${right} 0 ${share(first_ms - startMs)}` });
+  });
   return html("div", { class: "timeline" }, bars);
 }

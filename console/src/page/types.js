@@ -124,6 +124,7 @@
  * @property {boolean} is_dropped
  * @property {{first_ms: number, last_ms: number}[]} windows The oldest first.
  * @property {number | null} lag_s Null if the keyspace is dropped or has no window.
+ * @property {number} protected_ms The writes before this time can be restored.
  * @property {number} base_bytes
  * @property {number | null} pending_percent
  */

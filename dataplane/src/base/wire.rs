@@ -27,3 +27,6 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("../../generated/descriptors.bin")
 
 /// The maximum number of concurrent calls on one connection. Clients queue further calls.
 pub(crate) const CALL_COUNT_MAX: u32 = 1024;
+/// The calls that a connection may cancel before the node has accepted them, as during a pause.
+/// More close the connection, because each holds memory.
+pub const CANCELLED_CALL_COUNT_MAX: usize = 4 * CALL_COUNT_MAX as usize;

@@ -83,6 +83,8 @@ clusterDomain: cluster.local
 # Further flags of `treering serve`, such as --memory=4GiB. They override the chart's settings.
 extraArgs: []
 podAnnotations: {}
+# For the account of the nodes, such as eks.amazonaws.com/role-arn for backups to S3.
+serviceAccountAnnotations: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

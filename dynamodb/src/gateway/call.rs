@@ -21,6 +21,8 @@ const DEFAULT_REGION: &str = "us-east-1";
 const REGION_BYTES_MAX: usize = 64;
 static TARGET: HeaderName = HeaderName::from_static("x-amz-target");
 static INVOCATION_ID: HeaderName = HeaderName::from_static("amz-sdk-invocation-id");
+/// The name that the SDKs for PHP and Android use instead.
+static OTHER_INVOCATION_ID: HeaderName = HeaderName::from_static("aws-sdk-invocation-id");
 
 /// The access keys of a node.
 pub trait Keys: Sync {
@@ -107,7 +109,8 @@ impl<'a> Call<'a> {
 
     /// Returns an id that all of an SDK's attempts of one write share.
     pub(super) fn retry_id(&self, body: &[u8]) -> Option<u64> {
-        let invocation = header(self.head, &INVOCATION_ID);
+        let invocation =
+            header(self.head, &INVOCATION_ID).or_else(|| header(self.head, &OTHER_INVOCATION_ID));
         let invocation = invocation.filter(|it| self.may_write() && !it.is_empty())?;
         let parts = [invocation, self.authorization.key_id(), self.name()].map(str::as_bytes);
         Some(parts.into_iter().chain([body]).fold(0, |seed, part| xxh3_64_with_seed(part, seed)))

@@ -108,6 +108,7 @@ fn only_the_attempts_of_one_write_share_an_id() {
     let id = |from, to, body: &[u8]| Call::parse(&head(from, to), None, 0).unwrap().retry_id(body);
     let first = id("", "", b"{}").unwrap();
     assert_eq!(id("20300101", "20300102", b"{}"), Some(first));
+    assert_eq!(id("amz-sdk", "aws-sdk", b"{}"), Some(first));
     assert_ne!(id("", "", b"{ }").unwrap(), first);
     for (from, to) in [("first", "second"), ("KEY", "OTHER"), ("PutItem", "DeleteItem")] {
         assert_ne!(id(from, to, b"{}").unwrap(), first);

@@ -1,4 +1,4 @@
-//! Fuzzes the readers of `treering import`: JSON Lines and CSV, in UTF-8 and UTF-16.
+//! Fuzzes the readers of `treering import`: JSON and CSV, in UTF-8 and UTF-16.
 //!
 //! ```text
 //! input:  flags u8 │ export u8 │ chunk size u8 │ file
@@ -118,6 +118,7 @@ fn seeds() -> Vec<Vec<u8>> {
         ("key,value,expires\n oak ,1.7E+12,4102444800000\nelm,,2020-01-01T00:00:00+01:00\n", 4),
         ("key_base64|sort|value\nb2Fr| 1 |a,b\n", 5),
         (table, 6),
+        ("[\n  {\"key\": 1, \"value\": [true, \"\\\"]\"]},\n  {\"key\": 2, \"value\": {}}\n]\n", 0),
     ];
     files.extend(texts.map(|(text, flags)| (text.into(), flags)));
     let seed = |(mode, (file, flags))| [vec![flags as u8, mode, mode], file].concat();

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, oneshot, watch};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use treering_archive::cluster::Record;
 use treering_dataplane::base::clock::Clock;
@@ -74,6 +75,8 @@ pub struct Meta {
     pub(crate) recovery_lock: Arc<Mutex<()>>,
     /// Held while the old addresses of moved nodes are probed.
     pub(crate) probe_lock: Arc<Mutex<()>>,
+    /// When the last successful [`Meta::catch_up`] began. It is held during the next one.
+    pub(crate) confirmed_at: Arc<Mutex<Option<Instant>>>,
     observations: Arc<parking_lot::Mutex<Observations>>,
     /// The Raft thread exits when the last clone of this sender is dropped.
     _shutdown: Arc<oneshot::Sender<Infallible>>,
@@ -96,6 +99,7 @@ thread_safe!(Meta {
     thread_count,
     recovery_lock,
     probe_lock,
+    confirmed_at,
     observations,
     _shutdown
 });
@@ -207,6 +211,7 @@ impl Meta {
             thread_count: 1,
             recovery_lock: Arc::default(),
             probe_lock: Arc::default(),
+            confirmed_at: Arc::default(),
             observations: Arc::default(),
             _shutdown: Arc::new(shutdown),
         })

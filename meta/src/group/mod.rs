@@ -2,6 +2,7 @@
 //!
 //! `handle` defines it. The other modules add operations to it, and `handle` calls none of them.
 
+mod catch_up;
 pub(crate) mod changes;
 pub(crate) mod elections;
 pub(crate) mod epochs;

@@ -58,6 +58,9 @@ features! {
     3 Batches "batched acknowledgements and read rounds";
     3 TombstoneRuns "scans that skip tombstones";
     4 Fencing "rejection of messages from older releases";
+    4 ExpiryMarks "expiries that differ from deletes in change streams";
+    4 DividedWrites "cursors within a large write";
+    4 ArchiveShifts "archiving after the clocks were ahead";
 }
 
 impl Feature {

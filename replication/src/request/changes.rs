@@ -53,7 +53,8 @@ pub struct KeyChange {
     pub version: Version,
     /// The new value, or `None` if the key was deleted or has expired.
     pub value: Option<Bytes>,
-    /// The expiry time of the new value, in milliseconds since the Unix epoch.
+    /// The expiry time of the new value, in milliseconds since the Unix epoch. Without a value, it
+    /// marks an expiry in a keyspace with a change stream, from cluster version 4 on.
     pub expires: Option<u64>,
 }
 

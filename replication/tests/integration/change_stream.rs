@@ -224,6 +224,37 @@ fn any_cursor_continues_exactly_and_consistent_points_have_whole_transfers() {
 }
 
 #[test]
+fn large_write_is_divided_and_each_cursor_continues_it_exactly() {
+    let mut it = start_cluster(3);
+    fill(&mut it, "ash");
+    for partition in ["elm", "oak", "elm"] {
+        // The sort keys are not in order.
+        let keys = (0..30).map(|number| key(partition, &(number * 7 % 30).to_string()));
+        it.transact(1, steps(Vec::from_iter(keys.map(|key| increment_step(&key, 1))))).unwrap();
+    }
+    fill(&mut it, "yew");
+    let sorted = |mut changes: Vec<StreamChange>| {
+        changes.sort_by_key(|it| (it.change.key.stored().clone(), it.change.version));
+        changes
+    };
+    let expected = sorted(read(&mut it, StreamOptions::default()).unwrap().0);
+    assert_eq!(expected.len(), 130);
+    let pages =
+        Call::new(&it, 1, options(|it| it.page_bytes_max = Some(1000))).unwrap().run(&mut it);
+    let (pages, mut received) = (pages.unwrap(), Vec::new());
+    assert!(pages.iter().all(|page| page.changes.len() <= 8));
+    assert!(pages.iter().filter(|page| page.cursor[0] == 3).count() > 6);
+    assert_eq!(pages[pages.len() - 1].cursor[0], 2);
+    for (index, page) in pages.into_iter().enumerate() {
+        received.extend(page.changes);
+        let mut options = after(&page.cursor);
+        options.page_bytes_max = (index % 2 == 0).then_some(500);
+        let rest = read(&mut it, options).unwrap().0;
+        assert_eq!(sorted([&received[..], &rest].concat()), expected, "after page {index}");
+    }
+}
+
+#[test]
 fn segments_and_a_prefix_select_each_change_once() {
     let mut it = start_cluster(3);
     fill(&mut it, "elm");

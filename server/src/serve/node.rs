@@ -19,12 +19,11 @@ use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::base::spare_blocks::SpareBlocks;
 use treering_dataplane::base::supervisor::Supervisor;
 use treering_dataplane::driver::Driver;
-use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dataplane::net::links::Links;
 use treering_dataplane::net::tls::PortCertificates;
 use treering_dataplane::threads::Threads;
 use treering_lsm::Db;
-use treering_meta::{Address, Meta, metadata_source};
+use treering_meta::{Address, Meta};
 use treering_replication::node::Node as StateMachine;
 use treering_replication::storage::{LsmStore, record_options};
 
@@ -86,7 +85,7 @@ impl Node {
             meta: meta.clone(),
             driver: Arc::clone(&driver),
             links,
-            names: Arc::new(KeyspaceNames::new(metadata_source(meta.watch()))),
+            names: Arc::new(meta.keyspace_names()),
         };
         let node = Node {
             watchdog: Watchdog::start(&supervisor, meta.clone(), &driver).map_err(cannot_spawn)?,

@@ -3,6 +3,7 @@
 mod access;
 mod bank;
 mod long;
+mod losses;
 mod quorum;
 mod restores;
 mod runbook;

@@ -284,3 +284,27 @@ mod long {
         wait_until("the item is read", || client.send(&scan).contains(r#""Count":1"#));
     }
 }
+
+#[test]
+#[ignore = "ci"]
+fn node_that_was_paused_during_the_first_creation_finds_the_table() {
+    let (first, address) = start(&[]);
+    let [(second, _), (paused, other_address)] =
+        [(); 2].map(|()| start(&["--join", &first.peer_address]));
+    super::formation::wait_for_voters(&[&first, &second, &paused]);
+    let mut waiting = Client::new(&other_address);
+    waiting.expect(&request("ListTables", "{}"), r#""TableNames":[]"#);
+    paused.signal(libc::SIGSTOP);
+    let create = || Client::new(&address).send(&request("CreateTable", TABLE));
+    wait_until("the table exists", || {
+        ["200 OK", "ResourceInUse"].iter().any(|it| create().contains(it))
+    });
+    let describe = request("DescribeTable", r#"{"TableName":"oaks"}"#);
+    waiting.write(&describe);
+    paused.signal(libc::SIGCONT);
+    let mut response = waiting.send("");
+    wait_until("the node describes the table", || {
+        assert!(!response.contains("ResourceNotFound"), "{response}");
+        std::mem::replace(&mut response, waiting.send(&describe)).contains("200 OK")
+    });
+}

@@ -199,7 +199,9 @@ fn default_release_survives_eviction_a_lost_volume_and_a_rolling_update() {
     cluster.kubelet.container("treering-0").unwrap().exec(confirm).unwrap();
     assert_eq!(cluster.expect_size(3)[0]["id"], 4);
 
-    cluster.upgrade("--set podAnnotations.revision=second");
+    cluster.upgrade("--set podAnnotations.revision=second,serviceAccountAnnotations.role=backups");
+    let account = cluster.plane.run("kubectl get serviceaccount treering -o yaml").unwrap();
+    assert!(account.contains("role: backups"), "{account}");
     // The token from before the upgrade still works.
     cluster.expect_size(3);
     cluster.expect_keys();

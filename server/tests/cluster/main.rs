@@ -48,6 +48,7 @@ mod node;
 mod operations;
 mod overlap;
 mod overload;
+mod pauses;
 mod pipe;
 mod raft;
 mod raft_operations;

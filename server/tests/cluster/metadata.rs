@@ -46,7 +46,7 @@ impl DirectClient {
     }
 
     fn drop_keyspace(&self, name: &str) {
-        let request = DropKeyspaceRequest { name: name.to_owned() };
+        let request = DropKeyspaceRequest { name: name.to_owned(), refuse_loss: false };
         self.runtime.block_on(self.admin().drop_keyspace(request)).unwrap();
     }
 

@@ -193,7 +193,8 @@ impl Cluster {
 
     /// Makes one attempt to drop a keyspace. Succeeds if the keyspace does not exist afterwards.
     pub(crate) fn try_drop(&self, name: &str) -> Progress {
-        let (machine, request) = (self.contact(), DropKeyspaceRequest { name: name.to_owned() });
+        let (machine, request) =
+            (self.contact(), DropKeyspaceRequest { name: name.to_owned(), refuse_loss: false });
         let result = self.admin(machine, async |mut admin| admin.drop_keyspace(request).await);
         let keyspaces = self.status(machine)?.keyspaces;
         require(keyspaces.iter().all(|it| it.name != name), format!("{result:?}"))

@@ -14,6 +14,7 @@ use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::{ObjectStore, PutMode};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -109,6 +110,10 @@ impl Bucket {
 impl Store for Bucket {
     fn describe(&self, name: &str) -> String {
         self.0.describe(name)
+    }
+
+    fn is_versioned(&self) -> bool {
+        self.0.server.is_versioned.load(Relaxed)
     }
 
     async fn get(&self, name: &str, bytes_max: u64) -> Result<Bytes> {

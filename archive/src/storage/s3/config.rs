@@ -28,7 +28,7 @@ const ROLE_VARIABLES: [(&str, Key); 8] = [
 pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The file of `--s3-config`. It holds secrets, so it does not implement `Debug`.
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, PartialEq)]
 #[serde(default, deny_unknown_fields)]
 pub(in crate::storage) struct Config {
     endpoint: Option<String>,
@@ -42,6 +42,12 @@ pub(in crate::storage) struct Config {
     /// The file of these settings, unless they are from the environment.
     #[serde(skip)]
     path: Option<PathBuf>,
+    /// The contents of `ca_file`.
+    #[serde(skip)]
+    ca_pem: Option<Vec<u8>>,
+    /// Whether requests outlast a longer outage.
+    #[serde(skip)]
+    pub(in crate::storage) is_patient: bool,
 }
 
 fn invalid(message: impl Display) -> Error {
@@ -76,8 +82,13 @@ impl Config {
         let mut config = contents.and_then(|it| Config::parse(&it)).map_err(|error| {
             error.in_context(format!("cannot read the S3 settings in {}", path.display()))
         })?;
-        config.ca_file = config.ca_file.map(|it| path.parent().unwrap_or(path).join(it));
         config.path = Some(path.into());
+        if let Some(name) = &config.ca_file {
+            let pem = read_file(&path.parent().unwrap_or(path).join(name), CA_FILE_BYTES_MAX);
+            let origin = config.origin();
+            let refuse = |cause| invalid(format!("cannot read the ca_file: {cause}; {origin}"));
+            config.ca_pem = Some(pem.map_err(refuse)?);
+        }
         Ok(config)
     }
 
@@ -124,7 +135,7 @@ impl Config {
         format!("the S3 settings are from {source}{default}")
     }
 
-    fn region(&self) -> Result<&str> {
+    pub(super) fn region(&self) -> Result<&str> {
         match self.region.as_deref().unwrap_or("us-east-1") {
             region if consists_of(region, "-_.") => Ok(region),
             _ => Err(invalid("the S3 region is invalid; use a name such as us-east-1")),
@@ -154,10 +165,8 @@ impl Config {
 
     /// Returns the certificates to trust in addition to the system's.
     pub(super) fn certificates(&self) -> Result<Vec<Certificate>> {
-        let Some(path) = &self.ca_file else { return Ok(Vec::new()) };
-        let pem = read_file(path, CA_FILE_BYTES_MAX)
-            .map_err(|it| invalid(format!("cannot read the ca_file of the S3 settings: {it}")))?;
-        let certificates = Certificate::from_pem_bundle(&pem).ok().filter(|it| !it.is_empty());
+        let Some(pem) = &self.ca_pem else { return Ok(Vec::new()) };
+        let certificates = Certificate::from_pem_bundle(pem).ok().filter(|it| !it.is_empty());
         certificates.ok_or_else(|| invalid("the ca_file of the S3 settings has no PEM certificate"))
     }
 

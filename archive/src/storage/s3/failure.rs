@@ -19,8 +19,8 @@ pub(super) enum Failure {
     Connection(String),
     Timeout,
     Malformed,
-    /// The instance or the container has not provided credentials.
-    Credentials,
+    /// The role has not provided credentials, for the given reason.
+    Credentials(String),
 }
 
 /// Returns the identifier between `start` and `end`, or else an empty string.
@@ -34,6 +34,16 @@ impl Failure {
     pub(super) fn from_response(status: u16, body: &str) -> Failure {
         let (code, region) = (identifier(body, "<Code>", '<'), identifier(body, "<Region>", '<'));
         Failure::Rejected { status, code, region }
+    }
+
+    /// Returns the failure for a request to the provider of a role's credentials.
+    pub(super) fn of_credentials(cause: impl Into<Failure>) -> Failure {
+        Failure::Credentials(match cause.into() {
+            Failure::Rejected { status, code, .. } => format!("HTTP {status} {code}").trim().into(),
+            Failure::Connection(cause) | Failure::Credentials(cause) => cause,
+            Failure::Timeout => "the request timed out".into(),
+            Failure::Malformed => "the token file or the response is invalid".into(),
+        })
     }
 
     pub(super) fn is_missing_key(&self) -> bool {
@@ -82,7 +92,10 @@ impl Failure {
             Failure::Malformed => {
                 format!("{endpoint} has sent an invalid S3 response; {CHECK_API}")
             }
-            Failure::Credentials => "the instance provides no credentials; check its role".into(),
+            Failure::Credentials(cause) => format!(
+                "the role of the instance or pod provides no credentials ({cause}); check the \
+                 role, and the access to STS or the metadata service"
+            ),
         };
         (Unavailable, cause)
     }

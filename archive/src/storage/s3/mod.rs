@@ -1,11 +1,12 @@
-//! A target in Amazon S3 or on a compatible server. `object_store` signs and encodes the requests.
-//! This module adds the timeouts, the retries and the error messages.
+//! A target in Amazon S3 or on a compatible server. `object_store` encodes the requests.
+//! This module adds the checksums, the timeouts, the retries and the error messages.
 
 mod bucket;
 mod client;
 mod config;
 mod download;
 mod failure;
+mod signer;
 mod transport;
 mod upload;
 

@@ -11,14 +11,16 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 /// Returns the size of a part, or `None` after the last. S3 allows 10,000 parts of 5 MiB to 5 GiB.
+/// Cloudflare R2 requires equal parts, so they grow only beyond the size of any usual tablet.
 fn part_bytes(index: usize) -> Option<u64> {
-    (index < 10_000).then(|| (8 << 20) << (index / 1000))
+    let doubling_count = index.saturating_sub(4_700) / 420;
+    (index < 10_000).then(|| (8 << 20) << doubling_count.min(9))
 }
 
 /// Writes an object on a blocking thread. Its errors wrap an [`Error`], and are permanent. Dropping
 /// it aborts the upload, which blocks too.
 ///
-/// It fills one part while it uploads another. A part has 8 MiB, doubled after every 1,000 parts.
+/// It fills one part while it uploads another. A part has 8 MiB, and more after 40 GiB.
 pub struct ObjectWriter {
     client: Arc<Client>,
     runtime: Handle,
@@ -148,10 +150,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_hold_5_tib_within_the_limits_of_s3() {
+    fn parts_are_equal_for_40_gib_and_hold_5_tib() {
         let sizes = Vec::from_iter((0..).map_while(part_bytes));
         assert!(sizes.len() <= 10_000);
         assert!(sizes.iter().all(|it| (5 << 20..=5 << 30).contains(it)));
+        assert!(sizes.iter().take_while(|it| **it == sizes[0]).sum::<u64>() >= 40 << 30);
         assert!(sizes.iter().sum::<u64>() >= 5 << 40);
     }
 }

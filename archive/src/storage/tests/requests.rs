@@ -174,3 +174,15 @@ async fn multipart_upload_retries_and_aborts_after_a_failure() {
     assert_fails(upload.await.unwrap(), Unavailable, "is full");
     mock.assert_requests(&["?uploads", part, "DELETE /bucket/a/f?uploadId=u"]);
 }
+
+#[tokio::test]
+async fn version_id_shows_a_versioned_bucket() {
+    let mock = Mock::start().await;
+    for (id, is_versioned) in [("7", true), ("null", false)] {
+        mock.script(
+            [response(200, "").replace("etag", &format!("x-amz-version-id: {id}\r\netag"))],
+        );
+        assert!(mock.bucket.create("file", "one".into()).await.unwrap());
+        assert_eq!(mock.bucket.is_versioned(), is_versioned);
+    }
+}

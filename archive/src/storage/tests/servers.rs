@@ -1,11 +1,13 @@
 //! MinIO, and an HTTP server that follows a script.
 
 use crate::storage::s3::{Bucket, Config};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use md5::{Digest, Md5};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::{self, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -60,7 +62,14 @@ impl Drop for Minio {
     }
 }
 
-/// Answers each request with the next response, and closes the connection.
+/// Returns true if Amazon S3 accepts the request in a bucket with Object Lock.
+fn has_checksum(head: &str, body: &[u8]) -> bool {
+    let header = format!("content-md5: {}\r", BASE64_STANDARD.encode(Md5::digest(body)));
+    !head.starts_with("PUT ") || head.contains(&header) && head.contains("content-md5;")
+}
+
+/// Answers each request with the next response, and closes the connection. It rejects an upload
+/// without a signed checksum.
 pub(super) struct Mock {
     pub(super) address: SocketAddr,
     pub(super) bucket: Bucket,
@@ -81,10 +90,13 @@ impl Mock {
                 while socket.read_line(&mut head).await.is_ok_and(|bytes| bytes > 2) {}
                 let length = head.lines().find_map(|it| it.strip_prefix("content-length: "));
                 let bytes = length.map_or(0, |it| it.parse().unwrap());
-                let read = io::copy(&mut (&mut socket).take(bytes), &mut io::sink()).await;
-                if !head.is_empty() && read.is_ok_and(|it| it == bytes) {
+                let mut body = vec![0; bytes];
+                if !head.is_empty() && socket.read_exact(&mut body).await.is_ok() {
+                    let is_valid = has_checksum(&head, &body);
                     log.send(head).ok()?;
-                    socket.write_all(script.recv().await?.as_bytes()).await.ok()?;
+                    let refusal = || rejection(400, "InvalidRequest");
+                    let response = if is_valid { script.recv().await? } else { refusal() };
+                    socket.write_all(response.as_bytes()).await.ok()?;
                 }
             }
             Some(())

@@ -2,9 +2,12 @@
 
 use super::servers::{KEYS, Mock, rejection, response};
 use super::support::assert_fails;
-use crate::base::error::ErrorKind::Invalid;
+use crate::base::error::ErrorKind::{Invalid, Unavailable};
+use crate::base::time::format_time;
 use crate::storage::s3::Config;
-use crate::storage::{Bucket, Location, Store};
+use crate::storage::{Bucket, Location, Opener, Store};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 #[test]
 fn locations_have_a_canonical_form() {
@@ -134,4 +137,43 @@ fn instance_credentials_are_used_only_on_request() {
         assert!(open(role, variables).is_ok());
     }
     assert_fails(open(role, &[disabled]), Invalid, disabled);
+}
+
+#[test]
+fn node_keeps_its_client_until_the_settings_change() {
+    let (opener, file) = (Opener::default(), tempfile::NamedTempFile::new().unwrap());
+    let open = |url: &str, port: u16| {
+        std::fs::write(&file, format!("{KEYS}\nendpoint = 'http://127.0.0.1:{port}'")).unwrap();
+        opener.open(&url.parse().unwrap(), Some(file.path())).unwrap()
+    };
+    let stores = [open("s3://a", 1), open("s3://a", 1), open("s3://a", 2), open("s3://b", 2)];
+    let is_kept = stores.windows(2).map(|it| Arc::ptr_eq(&it[0], &it[1]));
+    assert_eq!(Vec::from_iter(is_kept), [true, false, false]);
+}
+
+#[tokio::test]
+async fn credentials_of_a_role_outlast_an_outage_of_their_provider() {
+    let (mut s3, provider) = (Mock::start().await, Mock::start().await);
+    let token = tempfile::NamedTempFile::new().unwrap();
+    let settings = format!("endpoint = 'http://{}'\ninstance_credentials = true", s3.address);
+    let variable = |name: &str| match name {
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI" => Some(format!("http://{}/role", provider.address)),
+        "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" => Some(token.path().display().to_string()),
+        "AWS_EC2_METADATA_DISABLED" => Some("true".into()),
+        _ => None,
+    };
+    let config = Config::parse(settings.as_bytes()).unwrap();
+    let bucket = Bucket::open("b", "", &config, &variable).unwrap();
+    // They are due for renewal at once.
+    let expiry = format_time(UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
+    let keys = r#""AccessKeyId":"role-id","SecretAccessKey":"SECRET","Token":"SECRET""#;
+    provider.script([response(200, &format!(r#"{{{keys},"Expiration":"{expiry}"}}"#))]);
+    provider.script(vec![rejection(503, "ServiceUnavailable"); 7]);
+    s3.script([response(200, ""), response(200, ""), rejection(400, "ExpiredToken")]);
+    for _ in 0..2 {
+        bucket.get("file", 0).await.unwrap();
+    }
+    let cause = "provides no credentials (HTTP 503 ServiceUnavailable)";
+    assert_fails(bucket.get("file", 0).await, Unavailable, cause);
+    s3.assert_requests(&["Credential=role-id/"; 3]);
 }

@@ -3,7 +3,7 @@
 use super::chance::{below, count, fires, travel};
 use super::invariants::Invariants;
 use super::snapshot::Snapshot;
-use crate::format::file::FILES;
+use crate::format::file::{CATALOGS, FILES};
 use crate::storage::Store;
 use crate::{ErrorKind, Key, Result};
 use async_trait::async_trait;
@@ -119,6 +119,7 @@ impl Store for Bucket {
     /// The listing has 2 pages, so it is neither sorted nor atomic.
     fn list(&self, directory: &str) -> BoxStream<'static, Result<(String, u64)>> {
         count("sweep", (directory == FILES).into());
+        count("listing of catalogs", (directory == CATALOGS).into());
         let pages = [0, 1].map(|page| (page, self.clone(), directory.to_owned()));
         let pages = stream::iter(pages).then(|(page, bucket, directory)| async move {
             let mut names = bucket.request(|state| Ok(state.contents.names(&directory))).await?;

@@ -214,6 +214,11 @@ impl Cluster {
         record.report.keyspaces.iter().find(|it| it.id == keyspace).cloned().unwrap_or_default()
     }
 
+    /// Returns the entries of a raft keyspace, whatever their versions.
+    pub(crate) fn latest_entries(&self, keyspace: u32) -> Vec<Entry> {
+        self.state().keyspaces[keyspace as usize].raft.at(u64::MAX / 1000)
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         self.bucket.lock().contents.clone()
     }

@@ -39,12 +39,14 @@ impl Invariants {
     }
 
     fn check_windows(&self, next: &Catalog) {
-        let (reports, horizon_ms) = (next.reports(), next.clock_ms - next.keep_ms);
-        for old in self.catalog.reports().iter().filter(|it| !it.windows.is_empty()) {
-            let new = reports.iter().find(|it| it.id == old.id);
-            assert!(new.is_none_or(|it| !it.windows.is_empty()), "{old:?} lost its last point");
-            for window in old.windows.iter().filter(|it| it.last_ms >= horizon_ms) {
-                let is_kept = new.iter().flat_map(|it| &it.windows).any(|it| {
+        let horizon_ms = next.horizon_ms();
+        for (id, keyspace) in &self.catalog.keyspaces {
+            let (old, later) = (self.catalog.windows(keyspace), next.keyspaces.get(id));
+            let new = Vec::from_iter(later.iter().flat_map(|it| next.windows(it)).map(|it| it.0));
+            let exists = later.is_some_and(|it| !it.is_dropped);
+            assert!(!exists || old.is_empty() || !new.is_empty(), "{id} lost its last point");
+            for (window, _) in old.iter().filter(|it| it.0.last_ms >= horizon_ms) {
+                let is_kept = new.iter().any(|it| {
                     it.first_ms <= window.first_ms.max(horizon_ms) && window.last_ms <= it.last_ms
                 });
                 assert!(is_kept, "{window:?} is not in {new:?}");

@@ -38,6 +38,7 @@ pub(crate) struct State {
     pub(crate) keyspaces: Vec<Keyspace>,
     pub(crate) dead: Option<u64>,
     pub(crate) fails_scans: bool,
+    pub(crate) is_upgrading: bool,
     pub(crate) scan_delay_ms: u64,
     /// The time that each node takes to read changes.
     pub(crate) log_delays_ms: [u64; NODE_COUNT as usize],
@@ -147,6 +148,10 @@ impl Host for Node {
     fn replicas(&self, keyspace: u32, token: u64) -> Replicas {
         let replicas = self.state.lock().replicas(keyspace, token);
         Replicas { live: replicas.into_iter().map(|it| it.1).collect(), count: 3 }
+    }
+
+    fn can_shift(&self) -> bool {
+        !self.state.lock().is_upgrading
     }
 
     fn scan_rate_max(&self) -> Option<u64> {

@@ -99,6 +99,19 @@ fn busy_log_gets_a_limited_number_of_bases() {
 }
 
 #[test]
+fn commits_prune_catalogs_without_listing_them() {
+    run(0, async {
+        let mut cluster = Cluster::archived(Bucket::default(), settings(LONG_MS)).await;
+        let sequence = |it: &Cluster| it.bucket.lock().invariants.catalog.sequence;
+        let first = sequence(&cluster);
+        take_count("listing of catalogs");
+        cluster.until("commits", |it| sequence(it) > first + 30).await;
+        assert_eq!(take_count("listing of catalogs"), 0);
+        assert!(cluster.snapshot().names("catalogs").len() <= 5);
+    });
+}
+
+#[test]
 fn failed_sweeps_back_off() {
     run(0, async {
         let mut cluster = Cluster::new(Bucket::default());

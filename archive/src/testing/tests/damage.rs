@@ -1,11 +1,13 @@
 //! Files that are missing or corrupt.
 
 use super::{LONG_MS, assert_fails};
+use crate::cluster::Host;
 use crate::format::file::{FILES, catalog_name};
 use crate::restore::Archive;
 use crate::testing::model::bucket::Bucket;
 use crate::testing::model::chance::run;
-use crate::testing::model::cluster::{Cluster, QUORUM, settings};
+use crate::testing::model::cluster::{Cluster, QUORUM, RAFT, settings};
+use crate::testing::model::keyspace::put;
 use crate::{ErrorKind, control};
 use std::sync::Arc;
 
@@ -79,14 +81,42 @@ fn deleted_files_are_reported_and_lead_to_new_bases() {
             cluster.bucket.lock().contents.files.remove(&name);
         }
         cluster.until_problem("is missing or truncated").await;
-        cluster
-            .until("new bases", |it| (0..=QUORUM).all(|id| it.report(id).windows.len() > 1))
-            .await;
+        let reported_ms = cluster.node.now_ms();
+        let is_new = |it: &Cluster, id| it.report(id).protected_ms > reported_ms + 4000;
+        cluster.until("new bases", |it| is_new(it, RAFT) && is_new(it, QUORUM)).await;
         cluster.check_point("raft", None).await;
         cluster.check_point("quorum", None).await;
         // The problem lasts until the damaged windows have expired.
         cluster.catch_up().await;
         assert_eq!(cluster.snapshot().verify().await, [""; 0]);
+    });
+}
+
+#[test]
+fn deleted_log_file_becomes_a_hole_within_minutes_and_until_it_is_put_back() {
+    run(0, async {
+        let mut cluster = Cluster::archived(Bucket::default(), settings(LONG_MS)).await;
+        cluster.work(2).await;
+        let (earlier, written_ms) = (leaf_files(&cluster), cluster.node.now_ms());
+        cluster.write(RAFT, [put(99, 16)]);
+        cluster.catch_up().await;
+        let name = leaf_files(&cluster).into_iter().find(|it| !earlier.contains(it)).unwrap();
+        let contents = cluster.bucket.lock().contents.files.remove(&name).unwrap();
+        let archive = cluster.snapshot().open().await.unwrap();
+        let intact_ms = archive.last_intact_ms(None, None, "").await.unwrap().unwrap();
+        assert!(intact_ms.abs_diff(written_ms) <= 1, "{intact_ms} {written_ms}");
+
+        cluster.pass(30_000).await;
+        cluster.until_problem("so keyspace \"raft\" has a hole from").await;
+        cluster.until("a new base", |it| it.report(RAFT).windows.len() == 2).await;
+        assert_eq!(cluster.report(RAFT).windows[0].last_ms, intact_ms);
+        cluster.check_windows().await;
+
+        cluster.bucket.lock().contents.files.insert(name, contents);
+        cluster.pass(30_000).await;
+        cluster.catch_up().await;
+        assert!(cluster.report(RAFT).windows[0].last_ms > intact_ms);
+        cluster.check_windows().await;
     });
 }
 

@@ -10,12 +10,12 @@ use crate::testing::model::keyspace::put;
 use crate::{Key, control};
 use bytes::Bytes;
 
-const KEY: Key = Key([7; 32]);
+const KEY: Key = Key::new([7; 32]);
 
 #[test]
 fn wrong_missing_and_unexpected_keys_are_named() {
     for (written, read, text) in [
-        (Some(KEY), Some(Key([8; 32])), "is encrypted with a different key"),
+        (Some(KEY), Some(Key::new([8; 32])), "is encrypted with a different key"),
         (Some(KEY), None, "pass its key file with --archive-key"),
         (None, Some(KEY), "is not encrypted"),
     ] {
@@ -74,13 +74,20 @@ fn key_file_needs_64_digits_and_errors_do_not_quote_it() {
     assert_fails(Key::read(directory.path()), Invalid, "cannot use the archive key");
     let read = |text: &str| {
         std::fs::write(&path, text).unwrap();
-        Key::read(&path).map(|key| key.0)
+        Key::read(&path).map(|key| key.current.0)
     };
     for text in [&digits, &format!("\u{feff} {digits}\r\n")] {
         assert_eq!(read(text), Ok([0xab; 32]));
     }
+    assert_fails(read(&format!("{digits}\n").repeat(1100)), Invalid, "larger than 64 KiB");
     assert_fails(read(""), Invalid, "64 hexadecimal digits");
-    for text in [&digits[1..], &digits[2..], &digits.repeat(99), &digits.replace('a', "z")] {
+    for text in [
+        &digits[1..],
+        &digits[2..],
+        &digits.repeat(99),
+        &format!("{digits}\nz"),
+        &digits.replace('a', "z"),
+    ] {
         assert_eq!(read(text), read(""));
     }
 }

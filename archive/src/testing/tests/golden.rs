@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use treering_client::proto::Value;
 
 const ARCHIVES: [(&str, Option<Key>); 2] =
-    [("v1-plain", None), ("v1-encrypted", Some(Key([7; 32])))];
+    [("v1-plain", None), ("v1-encrypted", Some(Key::new([7; 32])))];
 const ENGINES: [&str; 2] = ["raft", "quorum"];
 const STEP_COUNT: u64 = 4;
 

@@ -1,5 +1,6 @@
 //! The tests, by subject.
 
+mod clocks;
 mod costs;
 mod damage;
 mod encryption;

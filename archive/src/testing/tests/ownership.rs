@@ -80,6 +80,8 @@ fn start_refuses_unsuitable_targets_and_settings() {
         refuse(good(), "node 2: /bucket/ does not hold this cluster's archive").await;
         cluster.state().buckets.clear();
         assert!(!cluster.node.record().is_running);
+        // The failures have left no claim, so the retry can have a key.
+        cluster.bucket.lock().contents.key = Some(crate::Key::new([7; 32]));
         control::start(&cluster.node, good()).await.unwrap();
         refuse(Settings { target: "/other".into(), ..good() }, "already has an archive").await;
     });

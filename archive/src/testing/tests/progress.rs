@@ -1,4 +1,4 @@
-//! Windows under outages, clock jumps and races.
+//! Windows under outages and races.
 
 use super::{LONG_MS, assert_fails};
 use crate::cluster::{Host, Settings};
@@ -7,8 +7,6 @@ use crate::testing::model::chance::run;
 use crate::testing::model::cluster::{Cluster, QUORUM, RAFT, settings};
 use crate::testing::model::keyspace::{deletion, put};
 use crate::{ErrorKind, control};
-
-const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 /// Returns a cluster whose bucket is down, and that has discarded changes.
 async fn overflowed(keep_ms: u64) -> Cluster {
@@ -69,29 +67,6 @@ fn long_outage_never_prunes_the_last_point() {
         assert!(cluster.report(RAFT).protected_ms.abs_diff(protected_ms) <= 2000);
         assert_eq!([RAFT, QUORUM].map(|id| cluster.report(id).base_count), [1, 1]);
         cluster.check_windows().await;
-    });
-}
-
-#[test]
-fn clock_jump_prunes_nothing_and_backups_follow_its_correction() {
-    run(0, async {
-        let mut cluster = Cluster::archived(Bucket::default(), settings(LONG_MS)).await;
-        let starts = |it: &Cluster| [RAFT, QUORUM].map(|id| it.report(id).windows[0].first_ms);
-        let before = starts(&cluster);
-        cluster.state().epoch_ms += YEAR_MS;
-        cluster.elect();
-        cluster.work(3).await;
-        assert_eq!(starts(&cluster), before);
-        cluster.check_windows().await;
-
-        cluster.state().epoch_ms -= YEAR_MS;
-        let entry = put(99, 16);
-        cluster.write(QUORUM, [entry.clone()]);
-        cluster.until_problem("ahead of the cluster time").await;
-        assert!(!control::flush(&cluster.node, None).await);
-        let at_ms = Some(cluster.node.now_ms() - 3000);
-        assert!(cluster.snapshot().restore("quorum", at_ms).await.unwrap().contains(&entry));
-        assert_eq!(starts(&cluster), before);
     });
 }
 

@@ -25,7 +25,7 @@ struct Simulation {
 
 impl Simulation {
     async fn new(seed: u64) -> Simulation {
-        let (allows_holes, key) = (seed % 2 == 1, (seed % 3 == 2).then_some(Key([7; 32])));
+        let (allows_holes, key) = (seed % 2 == 1, (seed % 3 == 2).then_some(Key::new([7; 32])));
         let settings =
             Settings { backlog_bytes: allows_holes.then_some(800), ..settings(3000 << below(3)) };
         let cluster = Cluster::archived(Bucket::with_key(key), settings.clone()).await;

@@ -2,7 +2,7 @@
 
 use super::cells::{Cell, Quoting, Splitter};
 use super::header::{Header, detect_layout};
-use super::layout::Layout;
+use super::layout::{Layout, Settings};
 use super::lines::{Lines, to_text};
 use super::row::{Field, Fields, Row, unknown_field};
 use super::table::Table;
@@ -54,6 +54,10 @@ impl Reader {
                 _ => {}
             }
             columns.push(field);
+        }
+        if layout == Layout::Entries {
+            let mut settings = Settings::default();
+            columns.iter().flatten().for_each(|field| settings.report(*field, options, notify));
         }
         let header_text = line.trim_ascii().to_vec();
         let mut parts = header_text.split(|byte| *byte == delimiter).skip(1);

@@ -1,6 +1,6 @@
-//! Reads rows from JSON Lines: one object per line.
+//! Reads rows from JSON Lines, or from the elements of a JSON array.
 
-use super::layout::Layout;
+use super::layout::{Layout, Settings};
 use super::lines::{Lines, to_text};
 use super::row::{Field, Fields, Row, unknown_field};
 use super::{InputError, InputOptions, Notify, Result, Tallies, excerpt};
@@ -14,7 +14,7 @@ const REPORTED_NAME_COUNT_MAX: usize = 100;
 fn parse_object(text: &str) -> std::result::Result<Members<'_>, String> {
     let remedy = match text.trim_start().as_bytes().first() {
         Some(b'{') => "each line must hold one complete object, as `jq -c .` prints it",
-        Some(b'[') => "convert an array to one object per line with `jq -c '.[]'`",
+        Some(b'[') => "each row must be an object with named members",
         _ => "remove the line, or pass --format csv if the input is CSV",
     };
     if !text.trim_start().starts_with('{') {
@@ -31,13 +31,16 @@ pub(super) struct Reader<'a> {
     pub(super) lines: Lines,
     notify: Notify<'a>,
     ignored_names: HashSet<String>,
+    settings: Settings,
     /// `None` until the first row has decided it.
     layout: Option<Layout>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(lines: Lines, options: &InputOptions, notify: Notify<'a>) -> Reader<'a> {
-        Reader { lines, notify, ignored_names: HashSet::new(), layout: Layout::of_flags(options) }
+    pub(super) fn open(lines: Lines, options: &InputOptions, notify: Notify<'a>) -> Result<Self> {
+        let (lines, layout) = (lines.split_array(notify)?, Layout::of_flags(options));
+        let (ignored_names, settings) = Default::default();
+        Ok(Reader { lines, notify, ignored_names, settings, layout })
     }
 
     /// Returns the next row that is not skipped, or `None` at the end.
@@ -79,7 +82,10 @@ impl<'a> Reader<'a> {
             });
             for (name, member) in members {
                 match layout.field(&name, options) {
-                    Some(field) => add_member(&mut fields, field, &name, member).map_err(error)?,
+                    Some(field) => {
+                        self.settings.report(field, options, self.notify);
+                        add_member(&mut fields, field, &name, member).map_err(error)?;
+                    }
                     None if layout == Layout::Table => {}
                     None => self.ignore_member(&name, options).map_err(error)?,
                 }

@@ -57,3 +57,29 @@ impl Layout {
         }
     }
 }
+
+/// Reports the names that change how a row is stored, which another program may have meant as data.
+#[derive(Default)]
+pub(super) struct Settings {
+    reported: Vec<Field>,
+}
+
+impl Settings {
+    /// Reports each field once, if the flags show that the input is not an export.
+    pub(super) fn report(&mut self, field: Field, options: &InputOptions, notify: Notify<'_>) {
+        let is_foreign = options.key_column.is_some() || options.value_column.is_some();
+        let effect = match field {
+            _ if !is_foreign || self.reported.contains(&field) => return,
+            Field::Ttl => "the seconds after which a row is deleted",
+            Field::Expires => "the time at which a row is deleted",
+            Field::Sort if options.sort_column.is_none() => "the sort key, which a read must name",
+            Field::Sibling => "a mark that adds a row to the entry before it",
+            Field::Escaped => "a mark that removes the escapes from a row",
+            _ => return,
+        };
+        self.reported.push(field);
+        let flags = if options.value_column.is_some() { " instead of --value-column" } else { "" };
+        let name = excerpt(field.name(options));
+        notify(&format!("{name} is taken as {effect}; to keep it as data, pass --table{flags}"));
+    }
+}

@@ -1,5 +1,6 @@
 //! Splits the input into lines of bounded length, and converts UTF-16 to UTF-8.
 
+use super::array::Elements;
 use super::{InputError, Notify, Result, excerpt};
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 
@@ -18,16 +19,18 @@ impl Lines {
     /// Selects the encoding by the byte order mark. Without one, the input is UTF-8.
     pub(super) fn open(mut source: Box<dyn Read>, notify: Notify<'_>) -> Result<Lines> {
         let mut start = Vec::new();
-        source.by_ref().take(4).read_to_end(&mut start).map_err(|error| read_error(1, &error))?;
+        source
+            .by_ref()
+            .take(4)
+            .read_to_end(&mut start)
+            .map_err(|error| InputError::of_read(1, &error))?;
         let refuse = |message| Err(InputError::new(1, message));
         let (mark_bytes, to_unit): (usize, Option<ToUnit>) = match start[..] {
             [b'P', b'K', 3, 4] | [0xd0, 0xcf, 0x11, 0xe0] => {
                 return refuse("the input is a workbook or an archive; save it as \"CSV UTF-8\"");
             }
-            [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] => {
-                return refuse(
-                    "the input is compressed; pipe it through zcat or zstdcat, and pass --format",
-                );
+            [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [0xfd, b'7', b'z', b'X'] => {
+                return refuse("the input is compressed twice, or with xz; decompress it first");
             }
             [0xff, 0xfe, 0, 0] | [0, ..] | [_, 0, ..] => {
                 return refuse(
@@ -59,6 +62,24 @@ impl Lines {
         Lines { input: BufReader::with_capacity(BUFFER_BYTES, source), number: 0 }
     }
 
+    /// Returns one line per element if the input is a JSON array, and otherwise the same lines.
+    pub(super) fn split_array(mut self, notify: Notify<'_>) -> Result<Lines> {
+        let mut start = Vec::new();
+        for byte in self.input.by_ref().bytes().take(BUFFER_BYTES) {
+            start.push(byte.map_err(|error| InputError::of_read(1, &error))?);
+            if !start.last().is_some_and(u8::is_ascii_whitespace) {
+                break;
+            }
+        }
+        let is_array = start.ends_with(b"[");
+        let input = Cursor::new(start).chain(self.input);
+        if !is_array {
+            return Ok(Lines::new(Box::new(input)));
+        }
+        notify("detected a JSON array; line numbers count its elements");
+        Ok(Lines::new(Box::new(Elements::new(input))))
+    }
+
     /// Passes the first lines to `visit` until it returns a result, and then rewinds the input. It
     /// stops after `count_max` lines or [`ROW_BYTES_MAX`].
     pub(super) fn peek<T>(
@@ -82,7 +103,8 @@ impl Lines {
     pub(super) fn append(&mut self, row: &mut Vec<u8>) -> Result<bool> {
         let (number, start) = (self.number + 1, row.len());
         loop {
-            let buffer = self.input.fill_buf().map_err(|error| read_error(number, &error))?;
+            let buffer =
+                self.input.fill_buf().map_err(|error| InputError::of_read(number, &error))?;
             if buffer.is_empty() {
                 if row.len() == start {
                     return Ok(false);
@@ -109,7 +131,8 @@ impl Lines {
         }
         self.number = number;
         if row.ends_with(b"\r") {
-            let next = self.input.fill_buf().map_err(|error| read_error(number, &error))?;
+            let next =
+                self.input.fill_buf().map_err(|error| InputError::of_read(number, &error))?;
             if next.starts_with(b"\n") {
                 row.push(b'\n');
                 self.input.consume(1);
@@ -132,10 +155,6 @@ impl Read for RepeatingErrors {
             None => self.source.read(buffer).inspect_err(|it| self.error = Some(it.to_string())),
         }
     }
-}
-
-fn read_error(line: u64, error: &io::Error) -> InputError {
-    InputError::new(line, format!("cannot read the input: {error}"))
 }
 
 /// Returns `bytes` as text, or a message that shows the first invalid byte.

@@ -4,6 +4,7 @@
 //! `layout` decides whether the value is one of them, or the whole row.
 //! This module joins the rows of siblings into entries, and counts the rows that it skips.
 
+mod array;
 mod cells;
 mod csv;
 mod header;
@@ -98,6 +99,10 @@ impl InputError {
     fn new(line: u64, message: impl Into<String>) -> InputError {
         InputError { line, message: message.into() }
     }
+
+    pub(super) fn of_read(line: u64, error: &std::io::Error) -> InputError {
+        InputError::new(line, format!("cannot read the input: {error}"))
+    }
 }
 
 type Result<T> = std::result::Result<T, InputError>;
@@ -191,7 +196,7 @@ impl<'a> Entries<'a> {
         let lines = Lines::open(source, notify)?;
         let rows = match format {
             Format::Csv => Rows::Csv(Box::new(csv::Reader::open(lines, &options, notify)?)),
-            Format::Jsonl => Rows::Json(json::Reader::new(lines, &options, notify)),
+            Format::Jsonl => Rows::Json(json::Reader::open(lines, &options, notify)?),
         };
         let (key_hashes, tallies) = Default::default();
         Ok(Entries { rows, options, lookahead: None, key_hashes, tallies })

@@ -175,10 +175,46 @@ fn json_lines_accept_only_unambiguous_objects() {
         (r#"{"key":"a","value":"","ttl":1,"expires":1900000000000}"#, "2: the row has both"),
         (r#"{"key":"a","value":""},"#, r#"2: `{"key":"a","value":""},` is not valid JSON"#),
         (r#"{"key":"\ud800"}"#, r#"2: `{"key":"\\ud800"}` is not valid JSON"#),
-        ("[{}]", "2: `[{}]` is not a JSON object; convert"),
+        ("key,value", "2: `key,value` is not a JSON object; remove the line, or pass --format"),
     ] {
         assert_fails(Jsonl, "", format!("\n{input}\n"), error);
     }
+}
+
+#[test]
+fn elements_of_a_json_array_are_rows() {
+    let input = " \n[\r\n {\"key\": \"a\", \"value\": {\"x\": [1, \"], \\\" \\\\\"]}},\n\
+        {\"key\":2,\n\"value\":\"\"}\n]\n";
+    assert_reads(Jsonl, "", input, r#"a/={"x":[1,"], \\" \\\\"]} 2/="#, "detected a JSON array");
+    assert_reads(Jsonl, "--from-line 2", input, "2/=", "1 row (first on line 1) skipped");
+    assert_reads(Jsonl, "", utf16("[ ]", u16::to_be_bytes), "", "detected a JSON array");
+    assert_reads(Jsonl, "--key-column id", r#"[{"id": 7}]"#, r#"7/={"id":7}"#, "detected a table");
+    for (rest, error) in [
+        ("{\"key\":\"b\",\"value\":1}", "ends before its closing"),
+        ("]", "a comma without an element"),
+        ("}]", "closes no object"),
+        ("{\"key\":\"b\nc\"}]", "a line break within a string"),
+        ("{\"key\":\"b\",\"value\":1 2}]", "is not valid JSON"),
+        ("[1]]", "each row must be an object"),
+    ] {
+        let reading = read(Jsonl, "", format!("[{{\"key\":\"a\",\"value\":1}},{rest}"));
+        let (text, found) = (reading.text(), reading.error.unwrap());
+        assert!(text == "a/=1" && found.starts_with("2: ") && found.contains(error), "{found}");
+    }
+    assert_fails(Jsonl, "", "[]\n[]", "1: cannot read the input: the JSON array is followed by");
+}
+
+#[test]
+fn column_of_another_program_that_is_taken_as_a_setting_is_reported() {
+    let (flags, input) = ("--key-column name", "name,ttl,value\nwww,2,192.0.2.1\n");
+    assert_reads(Csv, flags, input, "www/=192.0.2.1", "`ttl` is taken as the seconds after which");
+    let object = r#"www/={"name":"www","ttl":"2","value":"192.0.2.1"}"#;
+    assert_reads(Csv, "--key-column name --table", input, object, "");
+    assert_reads(Csv, "--value-column v", "key,sort,v\na,1,2\n", "a/1=2", "instead of --value-col");
+    assert_reads(Csv, "--key-column k --sort-column sort", "k,sort,value\na,1,2\n", "a/1=2", "");
+    let row = |name| format!("{{\"name\":\"{name}\",\"value\":1,\"sort\":1}}\n");
+    let input = format!("{{\"name\":\"a\",\"value\":1}}\n{}{}", row("b"), row("c"));
+    assert_eq!(read(Jsonl, flags, input).notices.matches("`sort` is taken as the sort").count(), 1);
 }
 
 #[test]
@@ -211,6 +247,8 @@ fn input_beyond_a_limit_is_refused() {
     let endless = Cursor::new("key,value\na,\"\n").chain(std::io::repeat(b'x'));
     let error = read_from(Csv, "", endless).error.unwrap();
     assert!(error.starts_with("2: ") && error.contains(&format!("{} MiB", ROW_BYTES_MAX >> 20)));
+    let endless = Cursor::new("[{},[\"").chain(std::io::repeat(b'x'));
+    assert!(read_from(Jsonl, "--from-line 2", endless).error.unwrap().starts_with("2: the row"));
     let long_key = "k".repeat(crate::base::limits::KEY_BYTES_MAX);
     assert_fails(Csv, "", format!("key,sort,value\n{long_key},s,\n"), "2: the key `kkk");
     assert_fails(Csv, "", format!("key,value\n{}", ",".repeat(20_000)), "2: the row has more than");

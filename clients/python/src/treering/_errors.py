@@ -146,6 +146,10 @@ class LockLostError(TreeringError):
     """The lock is no longer held, so another owner may have acquired it."""
 
 
+class GuardFailedError(ConditionFailedError, LockLostError):
+    """The condition that `Lock.guard` added does not hold. Nothing was written."""
+
+
 class DecodeError(TreeringError, ValueError):
     """A stored value is not JSON."""
 

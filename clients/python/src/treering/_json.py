@@ -6,6 +6,7 @@ from typing import Any
 from . import _operations as operations
 from ._arguments import Data, Duration, Key, to_items
 from ._codec import from_json, to_json
+from ._errors import InvalidRequestError
 from ._handle import Handle
 from ._iterators import blocking
 from ._results import Receipt
@@ -56,12 +57,22 @@ async def update(
 ) -> Any:
     """Replaces an object with `function(object)`, and returns that. See `Client.update`.
 
-    None means no value, so a function that returns nothing deletes the entry.
+    None means no value, so a function that returns None deletes the entry.
+
+    Raises:
+        InvalidRequestError: `function` changed its argument and returned None. Nothing was written.
     """
 
     def apply(data: bytes | None) -> bytes | None:
-        result = function(from_json(data, (key, sort) if sort else key))
-        return None if result is None else to_json(result)
+        value = from_json(data, (key, sort) if sort else key)
+        if (result := function(value)) is not None:
+            return to_json(result)
+        if value != from_json(data):
+            raise InvalidRequestError(
+                "the function changed its argument and returned None, which would delete the "
+                "entry; return the new value"
+            )
+        return None
 
     data = await operations.update(self._handle, key, apply, sort=sort, ttl=ttl, keep_ttl=keep_ttl)
     return from_json(data)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from typing import NamedTuple
 
 from ._arguments import Duration, to_wait
@@ -10,7 +9,7 @@ from ._core.lock import Lease
 from ._core.scope import Settings
 from ._errors import LockTimeoutError, TreeringError
 from ._io.blocking import run
-from ._writes import Transaction, check_transaction
+from ._writes import Transaction, check_transaction, with_guard
 
 
 class LockOptions(NamedTuple):
@@ -46,11 +45,11 @@ class _LockBase:
         """Returns a copy of `transaction` with a last condition: this owner still has the lock.
 
         The cluster tests the condition, so it also stops a process that has paused for too long.
+        `transact` then raises `GuardFailedError`.
         """
         check_transaction(transaction)
         key, keyspace = self._options.key, self._options.settings.keyspace
-        owner = self._acquired().owner
-        return copy.deepcopy(transaction).require(b"", equals=owner, key=key, keyspace=keyspace)
+        return with_guard(transaction, keyspace, key, self._acquired().owner)
 
     def _acquired(self) -> Lease:
         if self._lease is None:

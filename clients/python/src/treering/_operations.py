@@ -426,7 +426,8 @@ async def transact(
     If it spans partitions and conflicts with another, it is repeated after a random pause.
 
     Raises:
-        ConditionFailedError: A condition does not hold.
+        ConditionFailedError: A condition does not hold. For that of `Lock.guard`, it is a
+            `GuardFailedError`.
         ConflictError: The conflicts lasted until the timeout.
         NotACounterError, CounterOverflowError: An increment failed.
         UnknownOutcomeError: The transaction may or may not have committed.
@@ -519,7 +520,8 @@ def lock(
         key: The partition whose entry with the empty sort key stores the owner.
         ttl: The seconds for which the lock outlives a holder that has died. The client renews it
             in the background after each third of this time, and counts it as lost after 90%.
-        wait: How long to wait for other owners. 0 tries once. By default, there is no limit.
+        wait: How long to wait for other owners, and for the end of an outage. 0 tries once. By
+            default, there is no limit, but the first attempt must reach the cluster.
     """
     seconds = to_seconds(ttl, "ttl")
     if not 0.1 <= seconds <= 365 * 86400:

@@ -10,6 +10,7 @@ from ._errors import (
     ConditionFailedError,
     ConflictError,
     CounterOverflowError,
+    GuardFailedError,
     NotACounterError,
     TreeringError,
     UnavailableError,
@@ -178,6 +179,7 @@ class KeyspaceChange:
         old: The previous value. It is None if there was none, or unless `is_old_known`.
         is_old_known: True if the keyspace has retained the previous state of the entry.
         is_scanned: True for an entry from the scan of `start="scan"`.
+        is_expired: True if the entry has expired instead of being deleted.
     """
 
     key: bytes
@@ -188,6 +190,7 @@ class KeyspaceChange:
     old: Value | None = field(repr=False)
     is_old_known: bool = field(repr=False)
     is_scanned: bool = field(repr=False)
+    is_expired: bool = field(default=False, repr=False)
 
     @property
     def json(self) -> Any:
@@ -250,6 +253,7 @@ def to_keyspace_change(change: pb.ChangesResponse.Change) -> KeyspaceChange:
         old=_to_value(change.old_value) if change.HasField("old_value") else None,
         is_old_known=change.is_old_value_known,
         is_scanned=change.is_scanned,
+        is_expired=change.is_expired,
     )
 
 
@@ -270,15 +274,24 @@ def _name_entry(request: pb.TransactRequest, part: pb.Condition | pb.Step) -> st
     return name
 
 
-def to_committed(request: pb.TransactRequest, response: pb.TransactResponse) -> Committed:
+def to_committed(
+    request: pb.TransactRequest, response: pb.TransactResponse, guard_indexes: tuple[int, ...]
+) -> Committed:
     """Converts the response to a transaction, and raises an error unless it has committed."""
     verdict, index = response.verdict, response.failed_index
     if verdict == pb.VERDICT_COMMITTED:
         return Committed(response.version, _to_step_values(response.results))
     if verdict == pb.VERDICT_CONDITION_FAILED:
         entry = _name_entry(request, request.conditions[index])
-        raise ConditionFailedError(
-            f"the condition at index {index} does not hold for {entry}",
+        error_class = ConditionFailedError
+        message = f"the condition at index {index} does not hold for {entry}"
+        # The new owner may also have changed the entries of earlier conditions.
+        for guard, current in enumerate(response.current):
+            if guard in guard_indexes and current.value.value != request.conditions[guard].value:
+                entry = _name_entry(request, request.conditions[guard])
+                error_class, message = GuardFailedError, f"the lock with {entry} is no longer held"
+        raise error_class(
+            message,
             index=index,
             current=_to_step_values(response.current),
             tablet_version=response.version,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
@@ -62,6 +63,7 @@ class Transaction:
 
     def __init__(self, key: Data) -> None:
         self._request = pb.TransactRequest(key=to_key(key))
+        self._guard_indexes: tuple[int, ...] = ()
 
     def require(
         self,
@@ -191,6 +193,18 @@ def check_transaction(transaction: Transaction) -> None:
     """Rejects an argument of another type."""
     if not isinstance(transaction, Transaction):
         raise TypeError(f"expected a Transaction, not {type(transaction).__name__}")
+
+
+def with_guard(transaction: Transaction, keyspace: str, key: bytes, owner: bytes) -> Transaction:
+    """Returns a copy with the last condition that the lock `key` has this owner."""
+    guarded = copy.deepcopy(transaction)
+    guarded._guard_indexes += (len(guarded._request.conditions),)
+    return guarded.require(b"", equals=owner, key=key, keyspace=keyspace)
+
+
+def guard_indexes(transaction: Transaction) -> tuple[int, ...]:
+    """Returns the indexes of the conditions that `with_guard` has added."""
+    return transaction._guard_indexes
 
 
 def to_transact_request(transaction: Transaction, keyspace: str) -> pb.TransactRequest:

@@ -5,7 +5,7 @@
 
 use super::change_reader::ChangeReader;
 use super::polling::HEARTBEAT_INTERVAL;
-use super::state::KvService;
+use super::state::{KvService, catching_up_error};
 use super::streaming::AbortConditions;
 use super::transaction::to_proto_value;
 use crate::admission::Reservation;
@@ -29,6 +29,7 @@ use treering_replication::bulk::{
     ChangeStream, GapCause, Segment, StreamChange, StreamError, StreamOptions, StreamPage,
     StreamStart,
 };
+use treering_replication::cluster::Feature;
 use treering_replication::request::{
     ChangeHold, KeyChange, RequestError, Response, Version, VersionedValue,
 };
@@ -42,11 +43,10 @@ const TASK_COUNT: usize = 64;
 /// Each response has a cursor for all tablets, so smaller responses are at least this far apart.
 const RESPONSE_BYTES: usize = 64 << 10;
 const RESPONSE_INTERVAL: Duration = Duration::from_millis(5);
+/// With its cursor and earlier changes, a page stays within the 4 MiB that gRPC clients accept.
+const PAGE_BYTES_MAX: usize = 3 << 20;
 /// A scan fails this soon after the changes since its start are deleted.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How often, and at which interval, a node looks for a stream that may just have been turned on.
-const METADATA_CHECK_COUNT: u32 = 10;
-const METADATA_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A call in progress.
 pub(super) struct ChangeSender {
@@ -67,9 +67,16 @@ impl KvService {
         let (mut request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         let name = std::mem::take(&mut request.keyspace);
         let mut keyspace = self.resolve_keyspace(&name).await.map_err(to_status)?;
-        let options = to_options(request).map_err(to_status)?;
+        // The replicas can learn of a new keyspace before the metadata log has it.
+        if self.names.state().cluster().keyspace(keyspace.id).is_err()
+            && !self.names.catch_up().await
+        {
+            return Err(to_status(catching_up_error()));
+        }
+        let mut options = to_options(request).map_err(to_status)?;
         let needs_stream = options.cursor.is_empty() && options.hold.is_none();
         let (follows, cluster) = (options.follows, self.driver.cluster());
+        options.page_bytes_max = cluster.allows(Feature::DividedWrites).then_some(PAGE_BYTES_MAX);
         let Ok(settings) = cluster.keyspace(keyspace.id).map(|it| it.settings()) else {
             return Err(to_stream_status(StreamError::Gap(GapCause::Replaced)));
         };
@@ -80,7 +87,7 @@ impl KvService {
         let memory = Arc::clone(&call.response_memory);
         let reader = Arc::new(ChangeReader { service: self.clone(), keyspace, memory, slot });
         // The tablets alone would accept the call during any other client's hold.
-        if !keyspace.is_raft || needs_stream && !await_stream(&reader).await {
+        if !keyspace.is_raft || needs_stream && !has_stream(&reader).await.map_err(to_status)? {
             return Err(to_stream_status(StreamError::NotKept(settings.name.clone())));
         }
         let abort_conditions = AbortConditions::new(self, headers, (Right::Read, name), &call);
@@ -110,14 +117,11 @@ impl KvService {
 }
 
 /// Returns whether the keyspace has a change stream, which another node may just have turned on.
-async fn await_stream(reader: &ChangeReader) -> bool {
-    for _ in 0..METADATA_CHECK_COUNT {
-        if reader.keeps_changes() == Some(true) {
-            return true;
-        }
-        tokio::time::sleep(METADATA_INTERVAL).await;
+async fn has_stream(reader: &ChangeReader) -> Result<bool, Error> {
+    if reader.keeps_changes() != Some(true) && !reader.service.names.catch_up().await {
+        return Err(catching_up_error());
     }
-    false
+    Ok(reader.keeps_changes() == Some(true))
 }
 
 impl ChangeSender {
@@ -221,6 +225,7 @@ fn to_proto_change(StreamChange { change, old, is_scanned, .. }: StreamChange) -
     Change {
         key: key.stored().slice_ref(partition),
         sort: key.stored().slice_ref(sort),
+        is_expired: value.is_none() && expires.is_some(),
         value: value.map(|value| to_proto_value(VersionedValue { value, version, expires })),
         version: version.0,
         is_old_value_known: old.is_some(),

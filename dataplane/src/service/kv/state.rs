@@ -5,8 +5,7 @@ use crate::base::clock::Clock;
 use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{Error, ErrorReason};
 use crate::driver::Driver;
-use crate::keyspace_names::keyspace_name;
-use crate::keyspace_names::{KeyspaceNames, ResolvedKeyspace};
+use crate::keyspace_names::{DEFAULT_KEYSPACE, KeyspaceNames, ResolvedKeyspace, keyspace_name};
 use crate::metrics::CallMetrics;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
@@ -179,11 +178,13 @@ impl KvService {
             return Ok(keyspace);
         }
         let was_open = self.names.is_open();
-        self.names.await_name(name).await.and_then(|_| self.names.resolve(name)).ok_or_else(|| {
-            if !was_open || !self.names.state().is_founded() {
-                let message = "this node is catching up with the cluster; try another node";
-                let error = new_error(Code::Unavailable, ErrorReason::Unavailable, message);
-                return Error { retry_after_ms: 200, ..error };
+        let is_found = self.names.await_name(name).await.is_some();
+        // Clients probe the default keyspace to connect, which must work without a majority.
+        let is_probe = keyspace_name(name) == DEFAULT_KEYSPACE;
+        let is_current = was_open && (is_found || self.names.catch_up().await || is_probe);
+        self.names.resolve(name).ok_or_else(|| {
+            if !is_current || !self.names.state().is_founded() {
+                return catching_up_error();
             }
             no_such_keyspace_error(name)
         })
@@ -197,6 +198,12 @@ impl KvService {
             .filter(|it| !it.is_raft && !self.driver.is_draining())
             .map(|it| it.id)
     }
+}
+
+/// Returns the error of a node whose metadata may be stale.
+pub(super) fn catching_up_error() -> Error {
+    let message = "this node is catching up with the cluster; try another node";
+    Error { retry_after_ms: 200, ..new_error(Code::Unavailable, ErrorReason::Unavailable, message) }
 }
 
 pub(super) fn no_such_keyspace_error(name: &str) -> Error {

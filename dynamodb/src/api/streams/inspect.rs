@@ -1,6 +1,6 @@
 //! Finds, lists and describes streams.
 
-use super::position::{SHARD_ID_LENGTH, parse_shard_id, sequence_number, shard_id};
+use super::position::{OLDEST, SHARD_ID_LENGTH, parse_shard_id, sequence_number, shard_id};
 use crate::api::arn;
 use crate::api::output::Output;
 use crate::api::parameters::Parameters;
@@ -12,9 +12,12 @@ use crate::model::shards::Shard;
 use crate::session::{Session, streams};
 use futures_util::future::try_join_all;
 use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::time::timeout;
 
 pub(super) const STREAM_ARN_LENGTH: RangeInclusive<usize> = 37..=1024;
 const PAGE_LENGTH_MAX: i64 = 100;
+const FIRST_SEQUENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn find(session: &Session<'_>, stream_arn: &str) -> Result<StreamDefinition> {
     let (table, created_ms) = arn::parse_stream(stream_arn)?;
@@ -86,14 +89,45 @@ impl DescribeRequest {
     }
 }
 
-/// Writes a shard, which has a `last` sequence if it is closed.
-fn write_shard(output: &mut Output, stream: Stream, shard: Shard, last: Option<u64>) {
+/// Returns the sequence of a shard's oldest record, or of its next one. It is 0 until one expires.
+async fn first_sequence(
+    session: &Session<'_>,
+    stream: &StreamDefinition,
+    shard: Shard,
+) -> Result<u64> {
+    let last = streams::last_sequence(session, stream, shard).await?;
+    let oldest = streams::read(session, (stream, shard), OLDEST, 1).await?;
+    let first = oldest.first().map_or(last + 1, |record| record.sequence);
+    Ok(if first == 1 { 0 } else { first })
+}
+
+/// Returns the first sequence of a shard, and its last one if it is closed.
+async fn sequences(
+    session: &Session<'_>,
+    stream: &StreamDefinition,
+    shard: Shard,
+) -> Result<(u64, Option<u64>)> {
+    // Consumers must find the other shards while a tablet is unavailable.
+    let first = timeout(FIRST_SEQUENCE_TIMEOUT, first_sequence(session, stream, shard)).await;
+    let first = first.ok().and_then(Result::ok).unwrap_or(0);
+    if stream.is_open(shard) {
+        return Ok((first, None));
+    }
+    streams::last_sequence(session, stream, shard).await.map(|last| (first.min(last), Some(last)))
+}
+
+fn write_shard(
+    output: &mut Output,
+    stream: Stream,
+    shard: Shard,
+    (first, last): (u64, Option<u64>),
+) {
     output.name("ShardId").value(shard_id(stream, shard));
     if let Some(parent) = shard.parent() {
         output.name("ParentShardId").value(shard_id(stream, parent));
     }
     output.name("SequenceNumberRange").object(|output| {
-        output.name("StartingSequenceNumber").value(sequence_number(shard, 0));
+        output.name("StartingSequenceNumber").value(sequence_number(shard, first));
         if let Some(last) = last {
             output.name("EndingSequenceNumber").value(sequence_number(shard, last));
         }
@@ -105,14 +139,8 @@ pub(crate) async fn describe_stream(session: &Session<'_>, input: &Object<'_>) -
     let definition = find(session, &request.stream_arn).await?;
     let StreamDefinition { stream, is_enabled, .. } = definition;
     let page = request.shards(stream)?;
-    let ends =
-        page.iter().take(request.limit).map(async |&shard| match definition.is_open(shard) {
-            true => Ok((shard, None)),
-            false => streams::last_sequence(session, &definition, shard)
-                .await
-                .map(|it| (shard, Some(it))),
-        });
-    let shards = try_join_all(ends).await?;
+    let ranges = page.iter().take(request.limit).map(|it| sequences(session, &definition, *it));
+    let ranges = try_join_all(ranges).await?;
     let mut output = Output::new();
     output.name("StreamDescription").object(|output| {
         write_names(output, session.caller.region, &definition);
@@ -121,8 +149,8 @@ pub(crate) async fn describe_stream(session: &Session<'_>, input: &Object<'_>) -
         write_time(output, "CreationRequestDateTime", Some(stream.created_ms));
         write_key_schema(output, &definition.key);
         output.name("Shards").list(|output| {
-            for (shard, last) in shards {
-                output.object(|it| write_shard(it, stream, shard, last));
+            for (shard, range) in page.iter().zip(ranges) {
+                output.object(|it| write_shard(it, stream, *shard, range));
             }
         });
         if page.len() > request.limit {

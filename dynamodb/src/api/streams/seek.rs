@@ -79,7 +79,9 @@ async fn seek(
         Start::Oldest => Ok(OLDEST),
         Start::Latest => Ok(last + 1),
         Start::Sequence { number, is_after } => {
-            let Some(sequence) = parse_sequence_number(shard, number).filter(|it| *it <= last)
+            // The starting number of a shard whose records have all expired is that of the next.
+            let end = last + u64::from(!is_after);
+            let Some(sequence) = parse_sequence_number(shard, number).filter(|it| *it <= end)
             else {
                 return Err(Error::validation(format!(
                     "Invalid SequenceNumber for the shard: {number}"

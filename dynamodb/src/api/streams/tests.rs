@@ -48,6 +48,14 @@ impl Shard {
         Ok(self.fixture.call("GetShardIterator", input).await?["ShardIterator"].take())
     }
 
+    /// Returns the keys of the first records from the shard's starting number on.
+    async fn keys_from_start(&self) -> String {
+        let input = json!({"StreamArn": self.address["StreamArn"]});
+        let range = describe(&self.fixture, input).await["Shards"][0]["SequenceNumberRange"].take();
+        let sequence = range["StartingSequenceNumber"].as_str().unwrap()[1..17].parse().unwrap();
+        keys(&self.read_from("AT_SEQUENCE_NUMBER", sequence).await)
+    }
+
     /// Reads up to 2 records through another node.
     async fn read(&self, iterator: &Value) -> Result<Value> {
         let other = Fixture::on(Arc::clone(&self.fixture.stores.host));
@@ -100,6 +108,7 @@ async fn expired_records_and_iterators_are_reported() {
     shard.put(1).await;
     skip_minutes(24 * 60 - 5).await;
     shard.put(2).await;
+    assert_eq!(shard.keys_from_start().await, "12");
     let exact = shard.seek("AT_SEQUENCE_NUMBER", 1).await.unwrap();
     let oldest = shard.seek("TRIM_HORIZON", 0).await.unwrap();
     skip_minutes(10).await;
@@ -107,12 +116,13 @@ async fn expired_records_and_iterators_are_reported() {
         assert_eq!(result.unwrap_err().kind, ErrorKind::TrimmedDataAccess);
     }
     let page = shard.read(&oldest).await.unwrap();
-    assert_eq!(keys(&page), "2");
+    assert_eq!([keys(&page), shard.keys_from_start().await], ["2", "2"]);
     skip_minutes(10).await;
     assert_eq!(shard.read(&oldest).await.unwrap_err().kind, ErrorKind::ExpiredIterator);
     assert_eq!(keys(&shard.read(&page["NextShardIterator"]).await.unwrap()), "");
 
     skip_minutes(24 * 60).await;
+    assert_eq!(shard.keys_from_start().await, "");
     let empty = shard.read_from("TRIM_HORIZON", 0).await;
     shard.put(3).await;
     assert_eq!(keys(&shard.read(&empty["NextShardIterator"]).await.unwrap()), "3");

@@ -12,6 +12,7 @@
 //! cursor can carry an unfinished cut, which then precedes the stream's own.
 
 mod cursor;
+mod parts;
 mod progress;
 mod types;
 
@@ -311,8 +312,9 @@ impl ChangeStream {
         Ok(())
     }
 
-    fn apply_changes(&mut self, index: usize, page: FeedPage) {
+    fn apply_changes(&mut self, index: usize, mut page: FeedPage) {
         let (latest, is_following) = (page.latest, self.phase == Phase::Follow);
+        self.progress.limit(index, &mut page, self.options.page_bytes_max.unwrap_or(usize::MAX));
         self.progress.add_changes(index, page, &mut self.changes);
         let range = &self.progress.ranges[index];
         // The ranges take turns, so that none falls out of its retention while another is read.

@@ -5,9 +5,11 @@
 //! - Its version is at most [`Progress::floor`].
 //! - Its position is at most [`Range::complete`].
 //! - Its position is at most [`Range::read`], and its version is at most [`Progress::cut`].
+//! - It is in one of the [`Progress::parts`].
 //!
 //! The changes of one key ascend in version and in position, so the set has a prefix of them.
 
+use super::parts::Part;
 use super::types::StreamChange;
 use crate::base::ids::TabletId;
 use crate::base::token::{Tablets, Token};
@@ -41,6 +43,8 @@ pub(super) struct Progress {
     pub(super) newest: Version,
     /// The cursor of the initial scan, until that has ended.
     pub(super) scan: Option<Bytes>,
+    /// The large writes that the consumer has received only in part.
+    pub(super) parts: Vec<Part>,
 }
 
 impl Progress {
@@ -68,6 +72,11 @@ impl Progress {
         self.floor.max(self.newest).max(self.cut.unwrap_or_default())
     }
 
+    /// Returns true if a change with this version is neither below the floor nor held back.
+    pub(super) fn is_due(&self, version: Version) -> bool {
+        self.floor < version && self.cut.is_none_or(|cut| version <= cut)
+    }
+
     /// Advances a range past `page`, and appends the changes that the consumer gets now.
     pub(super) fn add_changes(&mut self, index: usize, page: FeedPage, to: &mut Vec<StreamChange>) {
         let (range, cut) = (&mut self.ranges[index], self.cut.unwrap_or(Version(u64::MAX)));
@@ -83,11 +92,12 @@ impl Progress {
         }
         range.read = range.read.max(page.position).max(range.complete);
         for FeedChange { change, old, .. } in page.changes {
-            if self.floor < change.version && change.version <= cut {
+            if self.is_due(change.version) {
                 self.newest = self.newest.max(change.version);
                 to.push(StreamChange { change, old, is_scanned: false });
             }
         }
+        self.forget_parts();
     }
 
     /// Advances the scan past `page`, and appends its entries up to the floor. The later ones will

@@ -35,6 +35,9 @@ pub struct StreamOptions {
     pub until: Option<Version>,
     /// The lease to start or extend first. A stream that releases one ends without a page.
     pub hold: Option<ChangeHold>,
+    /// The size of the changes that one response adds to a page, unless a single one is larger. It
+    /// may divide a write, whose cursors require cluster version 4.
+    pub page_bytes_max: Option<usize>,
 }
 
 /// Identifies a request among the outstanding ones of its stream.

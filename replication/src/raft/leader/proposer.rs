@@ -14,6 +14,7 @@ use super::work::{Work, transaction};
 use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, RangeId};
 use crate::base::planted::{Bug, planted};
+use crate::cluster::Feature;
 use crate::raft::consensus::Consensus;
 use crate::raft::io::message::Reply;
 use crate::raft::io::{Call, Input, Io};
@@ -113,6 +114,9 @@ fn purge(io: &mut Io<'_, '_>, draft: &mut Draft<'_>, expiries: &[Expiry]) -> boo
         io.shared.builder.push(Effect::Unindex { key, expires_ms });
         if value.as_ref().is_some_and(|value| value.expires == Some(expires_ms)) {
             io.shared.counters.expired += 1;
+            if draft.tail.keeps_changes && io.cx.cluster.allows(Feature::ExpiryMarks) {
+                io.shared.builder.push(Effect::Expired { expires_ms });
+            }
             draft.tail.version = draft.next_version();
             draft.write(io, (key.clone(), None), draft.tail.version);
         }

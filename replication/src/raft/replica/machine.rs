@@ -74,7 +74,10 @@ pub(super) fn apply(
             Effect::Trim { position } => {
                 Change::DeleteSpan(state, changes_span(range, Version(0), position))
             }
-            Effect::Place { .. } | Effect::Old { .. } | Effect::End { .. } => continue,
+            Effect::Place { .. }
+            | Effect::Old { .. }
+            | Effect::End { .. }
+            | Effect::Expired { .. } => continue,
         };
         writer.push(change);
     }

@@ -16,10 +16,11 @@
 //!          8                           the change stream retains the writes of this batch
 //!          9 | position u64            a deletion of the retained changes up to a position
 //!         10 | epoch u64               the group ends, because its tablet has split in that epoch
+//!         11 | expiry u64              the following deletion is an expiry
 //! ```
 //!
-//! The effects from 4 on require cluster version 3.
-//! The change stream needs only the effects 0, 1, 6 and 7 of a batch.
+//! The effects from 4 on require cluster version 3, and effect 11 requires version 4.
+//! The change stream needs only the effects 0, 1, 6, 7 and 11 of a batch.
 
 use super::layout::{Slot, decode_record, put_record_head};
 use crate::base::arena::BytesArena;
@@ -43,6 +44,7 @@ const OLD: u8 = 7;
 const RETAIN: u8 = 8;
 const TRIM: u8 = 9;
 const END: u8 = 10;
+const EXPIRED: u8 = 11;
 
 /// A builder does not reuse a larger buffer.
 const KEPT_BYTES_MAX: usize = 2 << 10;
@@ -61,6 +63,7 @@ pub(crate) enum Effect<B = Bytes> {
     Retain,
     Trim { position: Version },
     End { epoch: Epoch },
+    Expired { expires_ms: u64 },
 }
 
 impl<B> Effect<B> {
@@ -85,6 +88,7 @@ impl<B> Effect<B> {
             RETAIN => Effect::Retain,
             TRIM => Effect::Trim { position: Version(take_u64(rest)?) },
             END => Effect::End { epoch: Epoch(take_u64(rest)?) },
+            EXPIRED => Effect::Expired { expires_ms: take_u64(rest)? },
             _ => return None,
         })
     }
@@ -127,7 +131,7 @@ impl<'a> Batch<'a> {
         bytes.extend_from_slice(&self.data[..self.data.len() - self.effects.len()]);
         let (mut start, mut rest) = (self.effects, self.effects);
         while Effect::take(&mut rest, |_| ()).is_some() {
-            if matches!(start[0], PUT | DELETE | PLACE | OLD) {
+            if matches!(start[0], PUT | DELETE | PLACE | OLD | EXPIRED) {
                 bytes.extend_from_slice(&start[..start.len() - rest.len()]);
             }
             start = rest;
@@ -143,18 +147,21 @@ impl<'a> Batch<'a> {
     ) -> bool {
         bytes.extend_from_slice(&self.data[..self.data.len() - self.effects.len()]);
         let (mut start, mut rest) = (self.effects, self.effects);
-        let (mut old, mut has_writes) = (&[][..], false);
+        let (mut old, mut expired, mut has_writes) = (&[][..], &[][..], false);
         while let Some(effect) = Effect::take(&mut rest, |bytes| bytes) {
             let encoded = &start[..start.len() - rest.len()];
             match effect {
                 Effect::Old { .. } => old = encoded,
+                Effect::Expired { .. } => expired = encoded,
                 Effect::Place { .. } => bytes.extend_from_slice(encoded),
                 Effect::Put { key, .. } | Effect::Delete { key, .. } if is_wanted(key) => {
+                    bytes.extend_from_slice(std::mem::take(&mut expired));
                     bytes.extend_from_slice(std::mem::take(&mut old));
                     bytes.extend_from_slice(encoded);
                     has_writes = true;
                 }
-                _ => old = &[],
+                Effect::Put { .. } | Effect::Delete { .. } => (old, expired) = (&[], &[]),
+                _ => {}
             }
             start = rest;
         }
@@ -174,14 +181,18 @@ impl<'a> Batch<'a> {
         is_wanted: impl Fn(&[u8]) -> bool,
         mut visit: impl FnMut(FeedChange),
     ) -> Option<()> {
-        let (mut place, mut old) = (None, None);
+        let (mut place, mut old, mut expired) = (None, None, None);
         for effect in self.effects() {
             let (key, version, value, expires) = match effect {
                 Effect::Put { key, record } => {
                     let record = decode_record(record)?;
                     (key, record.version, Some(record.value), record.expires)
                 }
-                Effect::Delete { key, version } => (key, version, None, None),
+                Effect::Delete { key, version } => (key, version, None, expired.take()),
+                Effect::Expired { expires_ms } => {
+                    expired = Some(expires_ms);
+                    continue;
+                }
                 Effect::Place { version, position } => {
                     place = Some((version, position));
                     continue;
@@ -311,6 +322,7 @@ impl BatchBuilder {
             Effect::Retain => put(RETAIN, None, &[], &[]),
             Effect::Trim { position } => put(TRIM, None, &[], &[position.0]),
             Effect::End { epoch } => put(END, None, &[], &[epoch.0]),
+            Effect::Expired { expires_ms } => put(EXPIRED, None, &[], &[expires_ms]),
         }
     }
 
@@ -378,8 +390,9 @@ mod tests {
         builder.push(Effect::Retain);
         builder.push(Effect::Trim { position: Version(2) });
         builder.push(Effect::End { epoch: Epoch(3) });
+        builder.push(Effect::Expired { expires_ms: 4 });
         let bytes = builder.finish(Version(7), &mut BytesArena::default());
-        let expected: [&[u8]; 10] = [
+        let expected: [&[u8]; 11] = [
             b"\x07\0\0\0\0\0\0\0\x03",
             b"\0\x01a\x0a\x07\0\0\0\0\0\0\0\x09v",
             b"\x01\x01b\x07\0\0\0\0\0\0\0",
@@ -390,9 +403,10 @@ mod tests {
             b"\x07\x0a\x07\0\0\0\0\0\0\0\x09v\x07\0",
             b"\x08\x09\x02\0\0\0\0\0\0\0",
             b"\x0a\x03\0\0\0\0\0\0\0",
+            b"\x0b\x04\0\0\0\0\0\0\0",
         ];
         assert_eq!(bytes, expected.concat());
-        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 12);
+        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 13);
         assert!(Batch::decode(&bytes.slice(..bytes.len() - 1)).is_none());
     }
 }

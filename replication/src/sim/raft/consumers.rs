@@ -56,7 +56,9 @@ impl Consumers {
                 .filter(|it| it.index < it.count),
             ..StreamOptions::default()
         };
-        let selections = KEYSPACES.map(|id| (id, StreamOptions::default()));
+        // The workload's writes are small, so this limit divides many of them.
+        let divided = StreamOptions { page_bytes_max: Some(200), ..StreamOptions::default() };
+        let selections = [(KEYSPACES[0], divided), (KEYSPACES[1], StreamOptions::default())];
         let mut consumers = Vec::new();
         for (keyspace, options) in selections.into_iter().chain([(KEYSPACES[0], part)]) {
             let delay_us = 500_000 + sim.random.below(3_000_000);

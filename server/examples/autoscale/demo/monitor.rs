@@ -58,7 +58,9 @@ impl Monitor {
     /// Replaces the default keyspace with an empty one that has `tablets` tablets.
     pub(super) async fn recreate_keyspace(&mut self, tablets: u32) -> Result<()> {
         let (mut client, name) = (AdminClient::new(self.channels[0].clone()), "default".to_owned());
-        client.drop_keyspace(DropKeyspaceRequest { name: name.clone() }).await?;
+        client
+            .drop_keyspace(DropKeyspaceRequest { name: name.clone(), refuse_loss: false })
+            .await?;
         let request = CreateKeyspaceRequest { name, tablets, replicas: 3, ..Default::default() };
         client.create_keyspace(request).await?;
         self.reset();

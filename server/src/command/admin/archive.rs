@@ -1,15 +1,17 @@
 //! `treering archive`: starts, inspects and stops the continuous backup.
 
+use crate::command::confirm::{confirming_loss, to_verdict};
 use crate::command::status::archive as render;
 use clap::{Args, Subcommand};
 use std::time::Duration;
+use treering_archive::cluster::VERSIONING_WARNING;
 use treering_archive::restore::Archive;
 use treering_cli::base::duration::parse_seconds;
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
 use treering_cli::base::system::wall_ms;
-use treering_cli::connection::Target;
 use treering_cli::connection::target::call;
+use treering_cli::connection::{Effect, Target, requires_upgrade};
 use treering_cli::options::storage::{StorageFlags, parse_location};
 use treering_client::proto::archive_client::ArchiveClient;
 use treering_client::proto::{
@@ -34,7 +36,8 @@ enum Verb {
     ///
     /// Every live node first tests the target, with the credentials and the encryption key in its
     /// own settings (`treering serve --s3-config --archive-key`). Omitted options keep their values
-    /// if the target is the same as before.
+    /// if the target is the same as before. If --keep would delete points at once, the command
+    /// warns, and on a terminal it asks.
     Start(Start),
     /// Show the times to which each keyspace can be restored
     ///
@@ -76,6 +79,9 @@ struct Start {
     /// window [initially: derived from the free disk space]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     backlog: Option<u64>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
     /// Accepted only to explain where they belong
     #[arg(long = "s3-config", alias = "archive-key", hide = true)]
     node_settings: Vec<String>,
@@ -110,16 +116,25 @@ impl Start {
             interval_ms: self.interval.map(to_ms),
             bandwidth_bytes: self.bandwidth,
             backlog_bytes: self.backlog,
+            refuse_loss: false,
         };
-        let start =
-            async { call!(target, Change, ArchiveClient::new, start_archive(request), "archives") };
-        let status = tokio::time::timeout(START_TIMEOUT, start).await.map_err(|_| {
-            Exit::UnknownOutcome.with_message(format!(
-                "the test of the target did not finish within {} s; check that every node can \
-                 reach it, and see `treering archive status`",
-                START_TIMEOUT.as_secs()
-            ))
-        })??;
+        let send = async |channel, request| {
+            let result = ArchiveClient::new(channel).start_archive(request).await;
+            to_verdict(result.map_err(requires_upgrade("archives")))
+        };
+        let start = async |refuse_loss| {
+            let request = StartArchiveRequest { refuse_loss, ..request.clone() };
+            let call = target.call(Effect::Change, request, send);
+            tokio::time::timeout(START_TIMEOUT, call).await.map_err(|_| {
+                Exit::UnknownOutcome.with_message(format!(
+                    "the test of the target did not finish within {} s; check that every node can \
+                     reach it, and see `treering archive status`",
+                    START_TIMEOUT.as_secs()
+                ))
+            })?
+        };
+        let status = confirming_loss("delete", self.yes, start).await?;
+        status.warnings.iter().for_each(|it| output::print_stderr(&format!("warning: {it}")));
         target.print(&render::json(&status), render::heading(&status))
     }
 }
@@ -151,6 +166,7 @@ async fn show_stored(target: &Target, location: &str, storage: &StorageFlags) ->
     let status = ArchiveStatus {
         target: location.to_string(),
         problems: archive.warnings().iter().map(ToString::to_string).collect(),
+        warnings: Vec::from_iter(archive.is_versioned().then(|| VERSIONING_WARNING.to_owned())),
         keyspaces: archive.keyspaces().iter().map(Into::into).collect(),
         now_ms: wall_ms(),
         keep_ms: archive.keep_ms().unwrap_or(0),

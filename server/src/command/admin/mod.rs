@@ -14,6 +14,7 @@ mod nodes;
 mod tablets;
 pub(crate) mod upgrade;
 
+use crate::command::confirm::{confirming_loss, to_verdict};
 use crate::command::status::render;
 use changes::{RetentionOptions, parse_keep_s};
 use clap::Subcommand;
@@ -24,8 +25,8 @@ use std::time::Duration;
 use treering_cli::backup;
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
-use treering_cli::connection::Target;
 use treering_cli::connection::target::{admin_client, call};
+use treering_cli::connection::{Effect, Target};
 use treering_cli::options::factor::parse_factor;
 use treering_client::proto::{
     CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, SetFactorRequest, StatusRequest,
@@ -177,11 +178,16 @@ pub(crate) enum KeyspaceCommand {
         no_old_values: bool,
     },
     /// Drop a keyspace and delete all its data
+    ///
+    /// Unless the archive has all its writes, the command warns, and on a terminal it asks.
     Drop {
         #[command(flatten)]
         target: Target,
         /// Keyspace name
         name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Set the replication factor of a keyspace
     ///
@@ -333,8 +339,15 @@ impl KeyspaceCommand {
                 let retention = retention.with_duration(keep_changes, no_old_values)?;
                 changes::keep(&target, name, retention, no_old_values).await?;
             }
-            KeyspaceCommand::Drop { target, name } => {
-                call!(target, Change, admin_client, drop_keyspace(DropKeyspaceRequest { name }))?;
+            KeyspaceCommand::Drop { target, name, yes } => {
+                let send = async |channel, request| {
+                    to_verdict(admin_client(channel).drop_keyspace(request).await)
+                };
+                let drop = async |refuse_loss| {
+                    let request = DropKeyspaceRequest { name: name.clone(), refuse_loss };
+                    target.call(Effect::Change, request, send).await
+                };
+                confirming_loss("drop", yes, drop).await?;
             }
             KeyspaceCommand::SetReplicationFactor { target, name, factor: text } => {
                 let (replicas, datacenters) = parse_factor(&text)?;

@@ -77,7 +77,9 @@ pub(crate) fn details(status: &ArchiveStatus) -> String {
     table.extend(keyspaces.iter().flat_map(|keyspace| rows(status, keyspace)));
     let table = if keyspaces.is_empty() { String::new() } else { align_columns(&table) };
     let problems = status.problems.iter().map(|it| format!("PROBLEM: {}\n", escape_message(it)));
-    let paragraphs = [table, problems.collect()].into_iter().filter(|it| !it.is_empty());
+    let warnings = status.warnings.iter().map(|it| format!("warning: {}\n", escape_message(it)));
+    let paragraphs =
+        [table, problems.chain(warnings).collect()].into_iter().filter(|it| !it.is_empty());
     paragraphs.flat_map(|paragraph| ["\n".to_owned(), paragraph]).collect()
 }
 
@@ -155,6 +157,7 @@ fn document(
         "backlog_bytes": from_cluster.map(|it| it.backlog_bytes),
         "committed_ms": status.committed_ms,
         "problems": status.problems,
+        "warnings": status.warnings,
         "omitted_keyspaces": status.omitted_keyspaces,
         "keyspaces": status.keyspaces.iter().map(keyspace_json).collect::<Value>(),
     })
@@ -236,12 +239,13 @@ PROBLEM: the bucket is full
         let status = ArchiveStatus {
             target: text.to_owned(),
             problems: vec![text.to_owned()],
+            warnings: vec![text.to_owned()],
             omitted_keyspaces: vec![text.to_owned()],
             keyspaces: vec![keyspace(text, &[(0, u64::MAX)])],
             ..ArchiveStatus::default()
         };
         let output = heading(&status) + &stored_heading(&status, true) + &details(&status);
-        assert_eq!(output.matches(r"a\n\x1b[2J").count(), 5, "{output}");
+        assert_eq!(output.matches(r"a\n\x1b[2J").count(), 6, "{output}");
     }
 
     #[test]

@@ -76,7 +76,9 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, newcomer: watch::Rec
         let response = to_status(&newcomer.borrow()).into_http::<tonic::body::Body>();
         std::future::ready(Ok::<_, Infallible>(response))
     });
-    let builder = http2::Builder::new(TokioExecutor::new());
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .max_pending_accept_reset_streams(treering_dataplane::base::wire::CANCELLED_CALL_COUNT_MAX);
     // The caller reports a broken connection.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }

@@ -20,7 +20,7 @@ use treering_dataplane::driver::Driver;
 use treering_meta::{Meta, MetaError};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Token;
-use treering_replication::cluster::Settings;
+use treering_replication::cluster::{Feature, Settings};
 use treering_replication::membership::NodeLoad;
 use treering_replication::request::{BoundsRequest, ChangeHold, Level, Version};
 use treering_replication::storage;
@@ -128,6 +128,10 @@ impl Host for NodeHost {
             known.map(|load| load.disk_capacity_bytes.saturating_sub(load.disk_used_bytes)).min();
         // Until the first report, only the limit of each tablet applies.
         free_bytes.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR
+    }
+
+    fn can_shift(&self) -> bool {
+        self.meta.state().cluster.allows(Feature::ArchiveShifts)
     }
 
     fn scan_rate_max(&self) -> Option<u64> {

@@ -4,7 +4,7 @@ use crate::settings::{ArchiveSettings, Settings};
 use parking_lot::Mutex;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use treering_archive::storage::{Location, Store};
+use treering_archive::storage::{Location, Opener, Store};
 use treering_archive::{ErrorKind, Key, Result};
 use treering_dataplane::base::error::Error;
 
@@ -15,6 +15,7 @@ pub(in crate::serve) struct Targets {
     key: Option<PathBuf>,
     /// The last directory that was accepted. Checking it again would block if it has begun to hang.
     accepted: Mutex<Option<PathBuf>>,
+    opener: Opener,
 }
 
 impl Targets {
@@ -32,7 +33,7 @@ impl Targets {
             Key::read(path).map_err(|error| Error::setting("archive-key", error.message))?;
         }
         let data = std::path::absolute(&settings.data).map_err(Error::file(&settings.data))?;
-        Ok(Targets { data, s3_config, key, accepted: Mutex::default() })
+        Ok(Targets { data, s3_config, key, accepted: Mutex::default(), opener: Opener::default() })
     }
 
     /// Reads the files again, and opens `target`.
@@ -44,7 +45,7 @@ impl Targets {
             *self.accepted.lock() = Some(directory.to_owned());
         }
         let key = self.key.as_deref().map(Key::read).transpose()?;
-        Ok((location.open(self.s3_config.as_deref())?, key))
+        Ok((self.opener.open(&location, self.s3_config.as_deref())?, key))
     }
 }
 

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::supervisor::Supervisor;
 use treering_dataplane::base::wire::is_dynamodb_name;
@@ -14,7 +14,7 @@ use treering_dataplane::driver::Driver;
 use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dynamodb::{Archive, Host, Keyspace};
 use treering_meta::{CHANGE_TIMEOUT, Meta, MetaError, default_settings};
-use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
+use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::{Tablets, Token};
 use treering_replication::cluster::{FeatureCommand, RAFT, Settings};
 use treering_replication::request::{Request, RequestError, Response};
@@ -67,14 +67,6 @@ impl NodeHost {
         }
     }
 
-    /// Returns the epoch of the metadata leader, if it responds.
-    async fn leader_epoch(&self) -> Option<Epoch> {
-        match self.meta.leader_and_voters().0? {
-            leader if leader == self.node => Some(self.meta.state().cluster.epoch()),
-            leader => self.meta.epoch_of(&self.meta.greet(leader).await?).await,
-        }
-    }
-
     /// Waits for `event` as long as a metadata change may take, unless this node is isolated.
     async fn wait_for(&self, event: impl Future<Output = ()>) -> Result<(), RequestError> {
         let isolation = poll_until(POLL_INTERVAL, || self.meta.is_isolated());
@@ -85,12 +77,9 @@ impl NodeHost {
         }
     }
 
-    /// Returns when this node knows the keyspace, or has the cluster state of the metadata leader.
-    async fn catch_up(&self, name: &str) {
-        let is_behind = |epoch: Epoch| self.meta.state().cluster.epoch() < epoch;
-        while !self.exists(name) && self.leader_epoch().await.is_none_or(is_behind) {
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Succeeds once this node knows of every keyspace that was created before the call.
+    async fn catch_up(&self) -> Result<(), RequestError> {
+        if self.meta.catch_up().await { Ok(()) } else { Err(self.unavailable()) }
     }
 
     /// Waits for a creation or drop of the keyspace that this node has applied only in part.
@@ -114,7 +103,7 @@ impl NodeHost {
             Err(MetaError::NoLeader) => Err(self.unavailable()),
             Err(MetaError::Refused(reason)) => {
                 // Another node may have been first.
-                self.wait_for(self.catch_up(name)).await?;
+                self.catch_up().await?;
                 match self.exists(name) {
                     true => Ok(()),
                     false => Err(RequestError::invalid(format!(
@@ -130,9 +119,11 @@ impl NodeHost {
         if !self.exists(name) {
             match creates {
                 true => self.create(name).await?,
-                // A creation waits for all nodes, except those that are cut off.
-                false if self.meta.is_isolated() => return Err(self.unavailable()),
-                false => return Ok(None),
+                // A creation does not wait for a node that is paused or cut off.
+                false => self.catch_up().await?,
+            }
+            if !creates && !self.exists(name) {
+                return Ok(None);
             }
         }
         self.settle(name).await?;

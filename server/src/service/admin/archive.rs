@@ -77,18 +77,29 @@ impl Archive for ArchiveService {
         self.admin.authorize(&request, Right::Admin)?;
         self.catch_up().await?;
         let (record, has_keep) = (self.host.record(), request.get_ref().keep_ms.is_some());
+        let refuses_loss = request.get_ref().refuse_loss;
         let mut settings = new_settings(&record.settings, request.into_inner())?;
-        let inherits_keep =
-            !has_keep && !record.is_running && record.settings.target != settings.target;
         let (host, target) = (Arc::clone(&self.host), settings.target.clone());
         let starting = run_on(&self.runtime, async move {
             // A target that this node refuses must not extend Raft.
             let (store, key) = host.open(&settings.target)?;
-            // The default would delete the older part of an archive with a longer retention.
-            if inherits_keep && let Some(archive) = restore::Archive::open(store, key).await? {
-                settings.keep_ms = archive.keep_ms().unwrap_or(settings.keep_ms);
+            let is_shorter = settings.keep_ms < record.settings.keep_ms;
+            let mut keyspaces = Vec::new();
+            if record.settings.target == settings.target {
+                keyspaces.extend_from_slice(&record.report.keyspaces);
+                keyspaces.retain(|_| is_shorter || !record.is_running);
+            } else if !record.is_running
+                && let Some(archive) = restore::Archive::open(store, key).await?
+            {
+                // The default would delete the older part of an archive with a longer retention.
+                settings.keep_ms =
+                    archive.keep_ms().filter(|_| !has_keep).unwrap_or(settings.keep_ms);
+                keyspaces = archive.keyspaces();
             }
-            control::start(&*host, settings).await
+            match control::expiring(&keyspaces, settings.keep_ms, host.now_ms()) {
+                Some(loss) if refuses_loss => Ok(Some(loss)),
+                _ => control::start(&*host, settings).await.map(|()| None),
+            }
         });
         let result = match tokio::time::timeout(START_TIMEOUT, starting).await {
             Ok(result) => result.unwrap_or_else(|it| Err(ErrorKind::Unavailable.with_message(it))),
@@ -98,8 +109,10 @@ impl Archive for ArchiveService {
                 START_TIMEOUT.as_secs()
             ))),
         };
-        result.map_err(error_status)?;
-        Ok(Response::new(self.admin.archive_status()))
+        match result.map_err(error_status)? {
+            Some(loss) => Err(Status::aborted(loss)),
+            None => Ok(Response::new(self.admin.archive_status())),
+        }
     }
 
     async fn stop_archive(

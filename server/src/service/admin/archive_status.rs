@@ -20,6 +20,7 @@ impl AdminService {
             backlog_bytes: report.backlog_bytes,
             committed_ms: report.committed_ms,
             problems: record.problems(now_ms),
+            warnings: record.warnings(),
             keyspaces: report.keyspaces.iter().map(Into::into).collect(),
             omitted_keyspaces: all
                 .filter(|it| !is_archived(it))

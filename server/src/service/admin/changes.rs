@@ -114,7 +114,7 @@ impl ChangeAdmin for AdminService {
     ) -> Result<Response<KeepChangesResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let KeepChangesRequest { name, keep_ms, bytes_max, old_values } = request.into_inner();
-        let (id, settings) = self.find_keyspace(&name)?;
+        let (id, settings) = self.find_keyspace(&name).await?;
         require_raft(&settings)?;
         if let Some(keep_ms) = keep_ms {
             let command =

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 use treering_archive::cluster::Host;
-use treering_archive::control::flush;
+use treering_archive::control::flush_before_drop;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::wire::v1::admin_server::Admin;
 use treering_dataplane::base::wire::v1::{
@@ -40,8 +40,6 @@ use treering_replication::quorum::metrics::HELD_RECORDS;
 const BALANCING_PAUSE: Duration = Duration::from_secs(3600);
 /// The retry delay of a change that a node cannot send.
 const MUTE_RETRY_MS: u32 = 1000;
-/// A drop does not wait for an archive that is further behind.
-const FLUSHED_LAG_MS_MAX: u64 = 60_000;
 
 /// A node's implementation of the `Admin` service.
 #[derive(Clone)]
@@ -124,15 +122,6 @@ fn drops_replicas(old: &ReplicationFactor, new: &ReplicationFactor) -> bool {
         }
         _ => true,
     }
-}
-
-/// Archives the last changes of a raft keyspace. Returns false if a running archive lacks them.
-async fn flush_archive(archive: &dyn Host, KeyspaceId(id): KeyspaceId) -> bool {
-    let record = archive.record();
-    let keyspace = record.report.keyspaces.iter().find(|it| it.id == id && !it.windows.is_empty());
-    let archived_ms = keyspace.map_or(record.report.committed_ms, |it| it.protected_ms);
-    let is_recent = archive.now_ms().saturating_sub(archived_ms) <= FLUSHED_LAG_MS_MAX;
-    !record.is_running || is_recent && flush(archive, Some(id)).await
 }
 
 impl AdminService {
@@ -239,7 +228,11 @@ impl AdminService {
         self.commit(lowering).await
     }
 
-    pub(super) fn find_keyspace(&self, name: &str) -> Result<(KeyspaceId, Settings), Status> {
+    pub(super) async fn find_keyspace(&self, name: &str) -> Result<(KeyspaceId, Settings), Status> {
+        if self.meta.state().cluster.find_keyspace(name).is_err() && !self.meta.catch_up().await {
+            let message = "this node cannot confirm that it knows all keyspaces; try another node";
+            return Err(to_status(new_error(Code::Unavailable, ErrorReason::Unavailable, message)));
+        }
         let cluster = &self.meta.state().cluster;
         let with_settings = |id| Ok((id, cluster.keyspace(id)?.settings().clone()));
         cluster.find_keyspace(name).and_then(with_settings).map_err(|cause| {
@@ -281,14 +274,18 @@ impl Admin for AdminService {
         request: Request<DropKeyspaceRequest>,
     ) -> Result<Response<DropKeyspaceResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
-        let (keyspace, settings) = self.find_keyspace(&request.get_ref().name)?;
+        let (keyspace, settings) = self.find_keyspace(&request.get_ref().name).await?;
         // The router supplies the archive, because programs construct this service field by field.
         if let Some(archive) = request.extensions().get::<Arc<dyn Host>>()
-            && settings.uses_consensus()
-            && !flush_archive(&**archive, keyspace).await
+            && let Some(loss) = flush_before_drop(&**archive, keyspace.0, &settings.name).await
         {
-            let name = settings.name;
-            tracing::warn!(name, "dropping a keyspace whose last changes are not archived");
+            if request.get_ref().refuse_loss {
+                return Err(Status::aborted(loss));
+            }
+            if settings.uses_consensus() && archive.record().is_running {
+                let name = settings.name;
+                tracing::warn!(name, "dropping a keyspace whose last changes are not archived");
+            }
         }
         self.change(Command::DropKeyspace(keyspace)).await?;
         Ok(Response::new(DropKeyspaceResponse {}))
@@ -300,7 +297,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SetFactorResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
-        let (keyspace, _) = self.find_keyspace(&request.name)?;
+        let (keyspace, _) = self.find_keyspace(&request.name).await?;
         let factor = parse_factor(request.replicas, request.datacenters)?;
         let factor =
             factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;

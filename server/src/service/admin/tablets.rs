@@ -16,7 +16,7 @@ impl TabletAdmin for AdminService {
     ) -> Result<Response<SetTabletsResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let SetTabletsRequest { name, count, is_fixed } = request.into_inner();
-        let ((id, _), count) = (self.find_keyspace(&name)?, parse_tablets(count)?);
+        let ((id, _), count) = (self.find_keyspace(&name).await?, parse_tablets(count)?);
         if let Ok(keyspace) = self.meta.state().cluster.keyspace(id)
             && count > keyspace.target_tablets()
             && !can_finish_split(keyspace, &self.driver.down_nodes())

@@ -76,3 +76,34 @@ fn undoing_a_mistaken_delete() {
     shell(&node, "treering restore s3://backups/treering --at '10m ago' -k orders --as earlier");
     assert_eq!(ok(&node, "get -k earlier order-18"), "ordered\n");
 }
+
+#[test]
+#[ignore = "ci"]
+fn changing_the_key_leaves_no_hole() {
+    let mut target = Target::directory();
+    let path = path_in(&target.directory, "archive.key");
+    std::fs::write(&path, KEY).unwrap();
+    target.flags = vec!["--archive-key".to_owned(), path];
+    let [mut node] = target.start_cluster();
+    ok(&node, "keyspace create orders --engine raft --tablets 1");
+    node.cli_ok(&target.start(SCHEDULE));
+    let ([first], mut points) = (wait_for_windows(&node, "orders"), Vec::new());
+    for (step, block) in blocks::<2>("Changing the key").iter().enumerate() {
+        let mut bash = isolated("bash", &node.state);
+        assert!(
+            bash.args(["-ec", block]).current_dir(&target.directory).status().unwrap().success()
+        );
+        // The node would reread the file only within 30 s.
+        node.kill();
+        node.launch();
+        ok(&node, &format!("put -k orders {step} oak"));
+        let [window] = wait_for_windows(&node, "orders");
+        assert_eq!(window.first_ms, first.first_ms);
+        points.push((window.last_ms, scan(&node, "orders")));
+    }
+    for (at_ms, expected) in points {
+        assert_eq!(target.entries_at(&node, "orders", at_ms), expected);
+    }
+    let old = Target { url: target.url.clone(), ..Target::directory() }.encrypted(KEY);
+    assert!(node.cli_err(&old.open("restore --verify")).contains("a different key"));
+}

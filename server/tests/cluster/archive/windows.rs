@@ -188,3 +188,37 @@ fn pruning_frees_the_target_and_keeps_both_ends_of_each_window() {
         }
     }
 }
+
+#[test]
+#[ignore = "ci"]
+fn writes_are_restorable_after_the_clock_was_a_month_ahead() {
+    let Some(libfaketime) = treering_launcher::libfaketime() else {
+        assert!(std::env::var_os("CI").is_none(), "libfaketime is not installed");
+        return println!("skipped: requires the package libfaketime");
+    };
+    let target = Target::directory();
+    let [mut node] = target.start_cluster();
+    ok(&node, CREATE_LEDGER);
+    ok(&node, "put -k ledger before oak");
+    node.cli_ok(&target.start(SCHEDULE));
+    let ([first], opening) = (wait_for_windows(&node, "ledger"), scan(&node, "ledger"));
+    node.kill();
+    node.environment = crate::operations::shifted_clock(&libfaketime, 30 * 86_400);
+    node.launch();
+    ok(&node, "put -k ledger ahead elm");
+    wait_for_status(&node, |it| report(it, "ledger").protected_ms > now_ms() + 86_400_000);
+    node.kill();
+    node.environment.clear();
+    node.launch();
+
+    ok(&node, "put -k ledger after yew");
+    let written_ms = now_ms();
+    let is_present =
+        |it: &Value| (written_ms..=now_ms()).contains(&report(it, "ledger").protected_ms);
+    let status = wait_for_status(&node, |it| is_present(it) && !has_problems(it));
+    assert_contains(status["warnings"].to_string(), "ahead of the time");
+    ok(&node, "delete -k ledger before");
+    let [_, second] = wait_for_windows(&node, "ledger");
+    assert_eq!(target.entries_at(&node, "ledger", second.last_ms), scan(&node, "ledger"));
+    assert_eq!(target.entries_at(&node, "ledger", first.last_ms), opening);
+}

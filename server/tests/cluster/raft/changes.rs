@@ -7,8 +7,9 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 use treering_client::proto::changes_request::Hold;
+use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::{ChangesRequest, ChangesResponse, Segment};
-use treering_client::{ChangePages, ChangeStream, Error};
+use treering_client::{ChangePages, ChangeStream, Error, Mutation};
 
 const CREATE: [&str; 9] =
     ["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "4", "--keep-changes", "1h"];
@@ -151,4 +152,35 @@ async fn followers_continue_on_another_node_and_a_drop_is_a_gap() {
     nodes[0].cli_ok(&["keyspace", "drop", KEYSPACE]);
     let result = receive(&mut followers[0], 1).await;
     assert!(matches!(result, Err(Error::ChangesGap { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn default_grpc_client_receives_a_large_write_and_tells_an_expiry_from_a_delete() {
+    let node = NodeProcess::start(&[]);
+    node.cli_ok(&CREATE);
+    let put = |number: u32| Mutation {
+        sort: number.to_string().into(),
+        value: Some(vec![7; 10_000].into()),
+        ..Mutation::default()
+    };
+    let keyspace = connect(&node).await.keyspace(KEYSPACE);
+    keyspace.write("forest", Vec::from_iter((0..500).map(put))).await.unwrap();
+    for write in [
+        &["put", "oak", "1", "--ttl", "3600"][..],
+        &["delete", "oak"],
+        &["put", "elm", "1", "--ttl", "1"],
+    ] {
+        node.cli_ok(&[write, &["-k", KEYSPACE]].concat());
+    }
+    let mut client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
+    let request = ChangesRequest { keyspace: KEYSPACE.into(), follow: true, ..Default::default() };
+    let (mut pages, mut changes) =
+        (client.changes(request).await.unwrap().into_inner(), Vec::new());
+    while changes.len() < 504 {
+        changes.extend(pages.message().await.unwrap().unwrap().changes);
+    }
+    changes.retain(|it| it.value.is_none() || it.is_expired);
+    changes.sort_by_key(|it| it.key.clone());
+    let removals = Vec::from_iter(changes.iter().map(|it| (&it.key[..], it.is_expired)));
+    assert_eq!(removals, [(&b"elm"[..], true), (b"oak", false)]);
 }

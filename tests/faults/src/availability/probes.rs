@@ -224,7 +224,7 @@ async fn create_and_drop(channel: Channel, name: String) -> Progress {
         ..CreateKeyspaceRequest::default()
     };
     admin.create_keyspace(request).await.map_err(|it| format!("create: {}", describe(it)))?;
-    let result = admin.drop_keyspace(DropKeyspaceRequest { name }).await;
+    let result = admin.drop_keyspace(DropKeyspaceRequest { name, refuse_loss: false }).await;
     result.map(drop).map_err(|it| format!("drop: {}", describe(it)))
 }
 

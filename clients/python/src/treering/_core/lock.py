@@ -15,6 +15,7 @@ from .._errors import (
     TreeringError,
     UnavailableError,
     UnknownOutcomeError,
+    UnreachableError,
     WatchGapError,
 )
 from .._proto import kv_pb2 as pb
@@ -29,6 +30,13 @@ from .scope import Settings
 _RETRY_DELAY_S = 0.1
 # The share of the TTL that a holder relies on. The rest is a margin for the clocks.
 _VALID_SHARE = 0.9
+# An interrupted call waits this long for the deletion of its entry, since closing the client would
+# cancel that.
+_WITHDRAWAL_WAIT_S = 1.0
+
+
+def _new_owner() -> bytes:
+    return secrets.token_hex(16).encode()
 
 
 class Lease:
@@ -45,8 +53,10 @@ class Lease:
         )
         self._executor = settings.cluster.executor
         self._key, self._ttl = key, ttl
-        self.owner = secrets.token_hex(16)
+        self.owner = _new_owner()
         self.token = 0
+        # The owners of earlier claims, which may have taken effect or may still do so.
+        self._abandoned: set[bytes] = set()
         self._sent_at = -math.inf
         self._loss: str | None = None
         self._ended = self._executor.runtime.create_event()
@@ -70,12 +80,30 @@ class Lease:
             raise LockLostError(f"the lock {self._key!r} is no longer held: {cause}")
 
     async def acquire(self, wait: float) -> bool:
-        """Returns false if other owners have held the lock for `wait` seconds."""
-        deadline = Deadline(wait)
-        while (held := await self._try_acquire()) is not None:
-            if deadline.remaining() <= 0:
-                return False
-            await self._wait_for_release(held, deadline)
+        """Returns false if other owners have held the lock for `wait` seconds.
+
+        An outage is an error only if it lasts until then. Without a limit, it is also one if the
+        cluster has never responded, so that a wrong address does not block forever.
+        """
+        deadline, outlasts_outages = Deadline(wait), math.isfinite(wait)
+        while True:
+            try:
+                if (held := await self._try_acquire()) is None:
+                    break
+                outlasts_outages = True
+                if (holder := held.current[0]) is not None and holder.value in self._abandoned:
+                    with contextlib.suppress(ConditionFailedError):
+                        await self._delete(holder.value)
+                elif deadline.remaining() <= 0:
+                    return False
+                else:
+                    await self._wait_for_release(held, deadline)
+            except (UnavailableError, UnknownOutcomeError) as error:
+                outlasts_outages |= not isinstance(error, UnreachableError)
+                if not outlasts_outages or deadline.remaining() <= 0:
+                    raise
+                log.debug("an acquisition of the lock %r failed: %r", self._key, error)
+                await self._executor.sleep(_RETRY_DELAY_S)
         self._executor.runtime.spawn(self._renew(), "lock", self._stop_renewing)
         return True
 
@@ -91,18 +119,24 @@ class Lease:
         if self.is_held:
             self._end(None)
         try:
-            await transaction.run(self._settings, self._if_owner().delete(b""))
+            await self._delete(self.owner)
         except ConditionFailedError:
             self._loss = self._loss or "its entry has expired or was replaced"
         except TreeringError:
             # A loss matters more to the caller.
             if self._loss is None:
                 raise
+        except BaseException as error:
+            await self._withdraw(error)
+            raise
         if self._loss is not None:
             self.check()
 
-    def _if_owner(self) -> Transaction:
-        return Transaction(self._key).require(b"", equals=self.owner)
+    def _if_owner(self, owner: bytes) -> Transaction:
+        return Transaction(self._key).require(b"", equals=owner)
+
+    async def _delete(self, owner: bytes) -> None:
+        await transaction.run(self._settings, self._if_owner(owner).delete(b""))
 
     def _end(self, loss: str | None) -> None:
         with self._lock:
@@ -129,15 +163,28 @@ class Lease:
             is_definite = isinstance(error, Exception) and not isinstance(
                 error, UnknownOutcomeError
             )
-            if (self.token or not is_definite) and self._executor.runtime.can_spawn():
-                self._executor.runtime.spawn(self._withdraw(), "lock")
+            if self.token or not is_definite:
+                await self._withdraw(error)
+                # The deletion must not affect a later claim.
+                self._abandoned.add(self.owner)
+                self.owner, self.token = _new_owner(), 0
             raise
         return None
 
-    async def _withdraw(self) -> None:
-        # If this fails too, the entry expires.
-        with contextlib.suppress(TreeringError):
-            await transaction.run(self._settings, self._if_owner().delete(b""))
+    async def _withdraw(self, cause: BaseException) -> None:
+        """Deletes the entry in the background, because `cause` has ended a claim or a release."""
+
+        async def delete(owner: bytes) -> None:
+            # If this fails too, the entry expires.
+            with contextlib.suppress(TreeringError):
+                await self._delete(owner)
+
+        runtime = self._executor.runtime
+        if runtime.can_spawn():
+            ended = runtime.create_event()
+            runtime.spawn(delete(self.owner), "lock", ended.set)
+            if not isinstance(cause, Exception | GeneratorExit):
+                await ended.wait(_WITHDRAWAL_WAIT_S)
 
     async def _wait_for_release(self, held: ConditionFailedError, deadline: Deadline) -> None:
         if (holder := held.current[0]) is None:
@@ -156,7 +203,8 @@ class Lease:
 
     async def _touch(self, deadline: Deadline | None) -> None:
         sent_at = monotonic()
-        await transaction.run(self._settings, self._if_owner().touch(b"", self._ttl), deadline)
+        touch = self._if_owner(self.owner).touch(b"", self._ttl)
+        await transaction.run(self._settings, touch, deadline)
         self._sent_at = sent_at
 
     async def _renew(self) -> None:

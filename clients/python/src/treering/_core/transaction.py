@@ -7,7 +7,7 @@ from .._arguments import Level
 from .._errors import InvalidRequestError, UnsupportedError
 from .._proto import kv_pb2 as pb
 from .._results import Committed, to_committed
-from .._writes import Transaction, to_transact_request
+from .._writes import Transaction, guard_indexes, to_transact_request
 from . import batch, unary
 from .retry import ConflictBackoff, Deadline, new_operation_id
 from .scope import Scope, Settings
@@ -31,7 +31,8 @@ async def run(
     is_write = any(not step.HasField("get") for step in message.steps)
     send = _run_in_partition if message.key else _run_across_partitions
     try:
-        return to_committed(message, await send(scope, message, is_write))
+        response = await send(scope, message, is_write)
+        return to_committed(message, response, guard_indexes(transaction))
     except InvalidRequestError as error:
         if not any(text in str(error) for text in _ERRORS_OF_OLD_NODES):
             raise

@@ -627,7 +627,7 @@ class ChangesRequest(_message.Message):
 class ChangesResponse(_message.Message):
     __slots__ = ("changes", "cursor", "is_consistent", "latest_version")
     class Change(_message.Message):
-        __slots__ = ("key", "sort", "value", "version", "old_value", "is_old_value_known", "is_scanned")
+        __slots__ = ("key", "sort", "value", "version", "old_value", "is_old_value_known", "is_scanned", "is_expired")
         KEY_FIELD_NUMBER: _ClassVar[int]
         SORT_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -635,6 +635,7 @@ class ChangesResponse(_message.Message):
         OLD_VALUE_FIELD_NUMBER: _ClassVar[int]
         IS_OLD_VALUE_KNOWN_FIELD_NUMBER: _ClassVar[int]
         IS_SCANNED_FIELD_NUMBER: _ClassVar[int]
+        IS_EXPIRED_FIELD_NUMBER: _ClassVar[int]
         key: bytes
         sort: bytes
         value: Value
@@ -642,7 +643,8 @@ class ChangesResponse(_message.Message):
         old_value: Value
         is_old_value_known: bool
         is_scanned: bool
-        def __init__(self, key: _Optional[bytes] = ..., sort: _Optional[bytes] = ..., value: _Optional[_Union[Value, _Mapping]] = ..., version: _Optional[int] = ..., old_value: _Optional[_Union[Value, _Mapping]] = ..., is_old_value_known: _Optional[bool] = ..., is_scanned: _Optional[bool] = ...) -> None: ...
+        is_expired: bool
+        def __init__(self, key: _Optional[bytes] = ..., sort: _Optional[bytes] = ..., value: _Optional[_Union[Value, _Mapping]] = ..., version: _Optional[int] = ..., old_value: _Optional[_Union[Value, _Mapping]] = ..., is_old_value_known: _Optional[bool] = ..., is_scanned: _Optional[bool] = ..., is_expired: _Optional[bool] = ...) -> None: ...
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     IS_CONSISTENT_FIELD_NUMBER: _ClassVar[int]
