@@ -9,6 +9,12 @@ use crate::value::{ITEM_BYTES_MAX, Item, Number, StoredItem};
 use bigdecimal::BigDecimal;
 use http::request::Parts;
 use std::sync::Arc;
+use tokio::runtime::{Builder, Runtime};
+
+thread_local! {
+    static RUNTIME: Runtime =
+        Builder::new_current_thread().enable_time().build().expect("it needs no I/O to start");
+}
 
 /// A node in memory, without maintenance, whose clock is stopped.
 pub struct Node(Arc<MemoryHost>);
@@ -25,13 +31,18 @@ impl Node {
         Node(Arc::new(MemoryHost::clone(&self.0)))
     }
 
+    /// Returns whether both nodes store the same entries. This is much cheaper than two scans.
+    pub fn has_same_entries(&self, other: &Node) -> bool {
+        self.0.has_same_entries(&other.0)
+    }
+
     /// Serves a request without authentication.
     pub fn serve(&self, head: &Parts, body: &[u8]) -> http::Response<Vec<u8>> {
         let gateway = Gateway::new(self.0.clone());
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let runtime = runtime.expect("a runtime without I/O always starts");
         gateway.respond(match gateway.begin(head, None) {
-            Ok(call) => runtime.block_on(gateway.execute(&call, body, caller(0).meter)),
+            Ok(call) => {
+                RUNTIME.with(|it| it.block_on(gateway.execute(&call, body, caller(0).meter)))
+            }
             Err(reply) => reply,
         })
     }

@@ -1770,6 +1770,9 @@ pub struct NodeStatus {
     /// 0 in the same cases.
     #[prost(uint32, tag = "29")]
     pub stored_version: u32,
+    /// True if the node's disk space, and not only its weight, limits its number of replicas.
+    #[prost(bool, tag = "30")]
+    pub is_limited_by_space: bool,
 }
 /// The automatic rebuild of a node's replicas on the other nodes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -74,6 +74,13 @@ impl MemoryHost {
         *tablets = Tablets::new(count).unwrap().max(*tablets);
     }
 
+    /// Returns whether the leaders of both hosts have the same keyspaces and entries.
+    #[cfg(feature = "fuzz")]
+    pub(crate) fn has_same_entries(&self, other: &MemoryHost) -> bool {
+        let (own, other) = (self.keyspaces.lock(), other.keyspaces.lock());
+        own.iter().map(|it| &it.1.leader).eq(other.iter().map(|it| &it.1.leader))
+    }
+
     pub(super) fn storage(&self, id: KeyspaceId) -> MappedMutexGuard<'_, Storage> {
         MutexGuard::map(self.keyspaces.lock(), |all| &mut all[id.0 as usize].1)
     }

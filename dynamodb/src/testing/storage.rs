@@ -22,7 +22,7 @@ use treering_replication::version::{CausalContext, OperationId};
 const RECEIPT_TTL_MS: u64 = 3 * RETRY_MS as u64;
 
 /// The values by stored key, including expired ones.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Replica(BTreeMap<Bytes, VersionedValue>);
 
 #[derive(Clone)]

@@ -100,8 +100,8 @@ impl Meta {
         self.commit_and_apply(Payload::Heal(command)).await
     }
 
-    /// Commits an automatic split, and waits until this node has applied it.
-    pub async fn split(&self, command: FeatureCommand) -> Result<(), MetaError> {
+    /// Commits an automatic split or limit, and waits until this node has applied it.
+    pub async fn commit_feature(&self, command: FeatureCommand) -> Result<(), MetaError> {
         self.commit_and_apply(Payload::Feature(command)).await
     }
 

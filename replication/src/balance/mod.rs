@@ -6,6 +6,7 @@
 //! | [`Traffic`], [`Rates`] | measure the requests that a node serves as a replica |
 //! | [`Schedule`] | decides from the gossiped node loads when the tablets are worth examining |
 //! | [`plan`] | chooses the replica swaps that even out requests and data |
+//! | [`SpacePolicy`] | limits the replicas of nodes whose disks would fill |
 //! | [`SplitPolicy`] | decides when a keyspace needs more tablets |
 //! | [`MoveLimit`] | limits the rate at which a node copies tablets |
 //!
@@ -14,6 +15,7 @@
 mod plan;
 mod rates;
 mod schedule;
+mod space;
 mod split;
 mod spread;
 mod throttle;
@@ -22,6 +24,7 @@ mod traffic;
 pub use plan::{Correction, NodeReport, Plan, TabletReport, plan};
 pub use rates::{HotKey, Rates, TabletRate};
 pub use schedule::{Schedule, looks_unbalanced};
+pub use space::{SpacePlan, SpacePolicy};
 pub use split::{Split, SplitLoad, SplitPolicy, initial_count};
 pub use spread::Resource;
 pub use throttle::MoveLimit;

@@ -8,7 +8,8 @@
 //!
 //! The checksum is little-endian, and covers everything before it. Without it, a flipped bit could
 //! make a node drop a keyspace. The seed makes a release reject the forms that it lacks: 0.3.0 has
-//! the second, and every cluster version above 3 has the third.
+//! the second, and every cluster version above 3 has the third. In that form, the limits on
+//! replicas follow the extension if there are any.
 
 use super::ClusterVersion;
 use super::extension::Extension;
@@ -27,6 +28,8 @@ pub(super) fn encode(
     version.iter().for_each(|version| put_postcard(&mut bytes, version));
     put_postcard(&mut bytes, value);
     extension.iter().for_each(|extension| put_postcard(&mut bytes, extension));
+    let limits = extension.as_ref().map(|it| &it.limits).filter(|it| !it.is_empty());
+    version.and(limits).iter().for_each(|limits| put_postcard(&mut bytes, limits));
     let seed = u64::from(extension.is_some()) + u64::from(version.is_some());
     let checksum = xxh3_64_with_seed(&bytes, seed);
     bytes.extend_from_slice(&checksum.to_le_bytes());
@@ -52,10 +55,13 @@ pub(super) fn decode<T: DeserializeOwned>(
         _ => (None, body),
     };
     let decoded = match seed {
-        0 => postcard::from_bytes(body).map(|value| (value, Extension::default())),
-        _ => postcard::from_bytes(body),
+        0 => postcard::from_bytes(body).map(|value| ((value, Extension::default()), &[][..])),
+        _ => postcard::take_from_bytes(body),
     };
-    let (value, mut extension) = decoded.map_err(|error| error.to_string())?;
+    let ((value, mut extension), rest) = decoded.map_err(|error| error.to_string())?;
     extension.version = version;
+    if version.is_some() && !rest.is_empty() {
+        extension.limits = postcard::from_bytes(rest).map_err(|error| error.to_string())?;
+    }
     Ok((value, extension))
 }

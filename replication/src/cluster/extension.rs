@@ -4,7 +4,7 @@
 //! extension is empty is encoded as in those versions.
 
 use super::split::Splits;
-use super::{ChangeRetention, Cluster, ClusterVersion, Keyspace};
+use super::{ChangeRetention, Cluster, ClusterVersion, Keyspace, ReplicaLimits};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::into_map::IntoMap;
 use crate::base::planted::{Bug, planted};
@@ -22,13 +22,18 @@ pub(super) struct Extension {
     /// The cluster version if it is above 3. The framing stores it.
     #[serde(skip)]
     pub(super) version: Option<ClusterVersion>,
+    /// The framing stores them, and only together with `version`.
+    #[serde(skip)]
+    pub(super) limits: BTreeMap<KeyspaceId, ReplicaLimits>,
 }
 
 impl Cluster {
     pub(super) fn extension(&self) -> Option<Extension> {
         let excluding = self.keyspaces().filter(|(_, keyspace)| !keyspace.excluded.is_empty());
         let split = self.keyspaces().filter(|(_, it)| it.splits != Splits::default());
+        let limited = self.keyspaces().filter(|(_, it)| !it.limits.is_empty());
         let extension = Extension {
+            limits: limited.map(|(id, it)| (id, it.limits.clone())).into_map(),
             excluded: excluding.map(|(id, keyspace)| (id, keyspace.excluded.clone())).into_map(),
             maintenance: self.maintenance.clone(),
             is_versioned: self.version >= ClusterVersion::V3,
@@ -54,16 +59,18 @@ impl Cluster {
             let excluded = extension.excluded.remove(id).unwrap_or_default();
             let retention = extension.retentions.remove(id);
             let splits = extension.splits.remove(id).unwrap_or_default();
+            let limits = extension.limits.remove(id).unwrap_or_default();
             if !splits.is_valid(&keyspace.settings, self.epoch) {
                 return Err(format!("invalid splits of keyspace {id}"));
             }
             if keyspace.excluded != excluded
                 || keyspace.retention != retention
                 || keyspace.splits != splits
+                || keyspace.limits != limits
             {
                 let keyspace = Keyspace::make_mut(keyspace);
                 (keyspace.excluded, keyspace.retention) = (excluded, retention);
-                keyspace.splits = splits;
+                (keyspace.splits, keyspace.limits) = (splits, limits);
             }
         }
         Ok(())

@@ -1,6 +1,8 @@
-//! The commands and settings of change streams and splits.
+//! The commands and settings of change streams, splits and limits on replicas.
 
-use super::{Cluster, ClusterVersion, Command, Feature, Keyspace, Outcome, Settings};
+use super::{
+    Cluster, ClusterVersion, Command, Feature, Keyspace, Outcome, ReplicaLimits, Settings,
+};
 use crate::base::error::{Error, Result};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
@@ -71,6 +73,9 @@ pub enum FeatureCommand {
         /// The count to reach.
         to: Tablets,
     },
+    /// Replaces the limits on the replicas of some keyspaces.
+    #[doc(hidden)]
+    Limit(Vec<(KeyspaceId, ReplicaLimits)>),
 }
 
 impl FeatureCommand {
@@ -88,6 +93,7 @@ impl FeatureCommand {
             Self::CreateFixedKeyspace(_, None) | Self::SetTablets { .. } | Self::Split { .. } => {
                 Feature::Splits
             }
+            Self::Limit(_) => Feature::SpaceLimits,
         }
     }
 }
@@ -145,6 +151,7 @@ impl Cluster {
                     next.start_split(id, to)?;
                 }
             }
+            FeatureCommand::Limit(limits) => next.set_limits(limits)?,
             FeatureCommand::KeepChanges(id, retention) => {
                 next.keyspace_mut(*id)?.keep_changes(*retention)?;
             }
@@ -179,6 +186,7 @@ impl Cluster {
         for (id, source) in from.keyspaces() {
             if let Ok(keyspace) = self.keyspace_mut(id) {
                 keyspace.retention = source.retention;
+                keyspace.limits = source.limits.clone();
                 keyspace.splits = source.splits.without_target();
             }
         }

@@ -7,13 +7,16 @@
 use super::consensus::FOUNDING_EPOCH;
 use super::exclusion::{take_allowed, without};
 use super::features::ChangeRetention;
+use super::limits::ReplicaLimits;
 use super::split::Splits;
 use super::tablet::{Phase, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::{Tablets, Token};
-use crate::placement::{NodeSpec, Placement, ReplicationFactor, Request, Spread, place};
+use crate::placement::{
+    NodeSpec, Placement, ReplicationFactor, Request, Spread, place, place_within,
+};
 use crate::version::Conflict;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
@@ -70,6 +73,9 @@ pub struct Keyspace {
     /// It is stored like `excluded`.
     #[serde(skip)]
     pub(super) splits: Splits,
+    /// It is stored like `excluded`.
+    #[serde(skip)]
+    pub(super) limits: ReplicaLimits,
     #[serde(skip)]
     progress: ProgressCache,
 }
@@ -145,6 +151,7 @@ impl Keyspace {
             excluded,
             retention: None,
             splits: Splits::default(),
+            limits: ReplicaLimits::default(),
             progress,
         })
     }
@@ -267,12 +274,18 @@ impl Keyspace {
     pub(super) fn update_goal(&mut self, nodes: &[NodeSpec]) -> Result<()> {
         self.splits.has_coarse_goal = false;
         let nodes = &self.apply_exclusions(nodes);
-        let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
         // Start from the actual replicas, not the previous goal, which may not have been reached.
         let holders: Vec<Vec<NodeId>> = self.tablets.iter().map(Tablet::holders).collect();
         let holders: Vec<&[NodeId]> = holders.iter().map(Vec::as_slice).collect();
-        self.goal = Arc::new(place(&Request { nodes, factor, tablets, holders: &holders })?);
+        self.goal = Arc::new(self.place(nodes, &holders)?);
+        self.limits.retain(|id| nodes.iter().any(|node| node.id == id));
         Ok(())
+    }
+
+    fn place(&self, nodes: &[NodeSpec], holders: &[&[NodeId]]) -> Result<Placement> {
+        let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
+        let limits = self.limits.counts(tablets.count());
+        place_within(&Request { nodes, factor, tablets, holders }, &limits)
     }
 
     /// Makes the current replicas the target placement, but still replaces removed nodes. Tablets
@@ -315,9 +328,8 @@ impl Keyspace {
         if !self.goal.nodes().iter().any(is_removed) {
             return Ok(());
         }
-        let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
-        let holders = self.goal.holders();
-        let full_placement = place(&Request { nodes, factor, tablets, holders: &holders })?;
+        let tablets = self.settings.tablets;
+        let full_placement = self.place(nodes, &self.goal.holders())?;
         let mut lists = Vec::new();
         for (id, list) in self.goal.lists() {
             let (mut repaired, full_placement) = (list.to_vec(), full_placement.replicas(id));

@@ -36,7 +36,8 @@
 //!
 //! The tablets of a [`RAFT`] keyspace pass through the same phases, but their Raft groups decide
 //! when each ends; see the `consensus` module. The `split` module doubles the tablet count.
-//! The `versions` module lists the features that depend on the releases of the nodes.
+//! The `limits` module keeps replicas off small disks. The `versions` module lists the features
+//! that depend on the releases of the nodes.
 
 mod command;
 mod consensus;
@@ -46,6 +47,7 @@ mod exclusion;
 mod extension;
 mod features;
 mod keyspace;
+mod limits;
 mod split;
 mod swap;
 mod tablet;
@@ -59,6 +61,8 @@ pub(crate) use consensus::{FOUNDING_EPOCH, GROUP};
 pub use exclusion::HealingCommand;
 pub use features::{ChangeRetention, FeatureCommand};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
+#[doc(hidden)]
+pub use limits::ReplicaLimits;
 pub use swap::ReplicaSwap;
 pub use tablet::{Phase, ReplicaSet, Tablet};
 #[doc(hidden)]

@@ -61,6 +61,7 @@ features! {
     4 ExpiryMarks "expiries that differ from deletes in change streams";
     4 DividedWrites "cursors within a large write";
     4 ArchiveShifts "archiving after the clocks were ahead";
+    4 SpaceLimits "placement by free disk space";
 }
 
 impl Feature {

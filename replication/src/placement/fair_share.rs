@@ -20,6 +20,7 @@
 //! Placement rounds each share down or up, so a node with at least 32 replicas is within 1/32
 //! (3.2%) of its share.
 
+use super::Limits;
 use super::zones::Zones;
 use std::cmp::Ordering;
 
@@ -45,8 +46,12 @@ impl FairShare {
 }
 
 /// Returns the fair share of each node in `zones.nodes`, for a keyspace of `tablet_count` tablets.
-pub(super) fn fair_shares(zones: &Zones, tablet_count: u32) -> Vec<FairShare> {
+/// A share exceeds the node's entry in `limits` only if its zone cannot do without that.
+pub(super) fn fair_shares(zones: &Zones, tablet_count: u32, limits: &Limits) -> Vec<FairShare> {
     let mut tree = Tree::new(zones, tablet_count);
+    if !limits.is_empty() {
+        tree.limit(tablet_count.into(), |index| limits.get(&zones.nodes[index].id).copied());
+    }
     tree.distribute(0, u64::from(zones.replica_count) * u64::from(tablet_count));
     tree.shares
 }
@@ -96,6 +101,33 @@ impl Tree {
         }
         let shares = vec![FairShare { numerator: 0, denominator: 1 }; zones.nodes.len()];
         Tree { vertices, shares }
+    }
+
+    /// Lowers the upper bounds of nodes. Where a zone would miss its lower bound, the limits of all
+    /// its nodes rise together.
+    fn limit(&mut self, tablet_count: u64, limit: impl Fn(usize) -> Option<u32>) {
+        for index in (0..self.vertices.len()).rev() {
+            let Vertex { end, low, node, .. } = self.vertices[index];
+            if let Some(limit) = node.and_then(|(_, node)| limit(node)) {
+                self.vertices[index].high = tablet_count.min(limit.into());
+            }
+            // This terminates because the bounds admit `low` without any limit.
+            while self.capacity(index) < low {
+                let nodes = self.vertices[index..end].iter_mut().filter(|it| it.node.is_some());
+                nodes.for_each(|it| it.high = tablet_count.min(it.high + 1));
+            }
+        }
+    }
+
+    /// Returns the most replicas that a vertex and its descendants can hold.
+    fn capacity(&self, index: usize) -> u64 {
+        let Vertex { end, high, node, .. } = self.vertices[index];
+        let (mut child, mut sum) = (index + 1, 0);
+        while child < end {
+            sum += self.capacity(child);
+            child = self.vertices[child].end;
+        }
+        if node.is_some() { high } else { high.min(sum) }
     }
 
     /// Distributes `total` replicas among the nodes below the zone `root`.
@@ -207,7 +239,10 @@ mod tests {
             })
             .collect();
         let zones = Zones::new(&nodes, &ReplicationFactor::Total(factor)).unwrap();
-        fair_shares(&zones, 1024).iter().map(|share| share.value() / 1024.0).collect()
+        fair_shares(&zones, 1024, &Limits::new())
+            .iter()
+            .map(|share| share.value() / 1024.0)
+            .collect()
     }
 
     #[test]

@@ -142,6 +142,14 @@ pub struct Request<'a> {
 /// nodes. The largest input, 65536 tablets on 256 nodes, takes 6 to 8 s and 700 MB, so do not call
 /// this on a thread that serves requests.
 pub fn place(request: &Request<'_>) -> Result<Placement> {
+    place_within(request, &Limits::new())
+}
+
+/// The most replicas of a keyspace that some nodes should hold.
+pub(crate) type Limits = std::collections::BTreeMap<NodeId, u32>;
+
+/// Like [`place`], with `limits`. The replication factor and the spread take precedence over them.
+pub(crate) fn place_within(request: &Request<'_>, limits: &Limits) -> Result<Placement> {
     let zones = Zones::new(request.nodes, request.factor)?;
     let tablet_count = request.tablets.count();
     let current_tablet_count = request.holders.len();
@@ -156,7 +164,7 @@ pub fn place(request: &Request<'_>) -> Result<Placement> {
         let detail = format!("must be at most {PAIR_COUNT_MAX}, got {pair_count}");
         return Err(Error::invalid_setting("tablets x nodes", detail));
     }
-    let shares = fair_share::fair_shares(&zones, tablet_count);
+    let shares = fair_share::fair_shares(&zones, tablet_count, limits);
     let holders = assign::assign(&zones, &shares, request.tablets, request.holders);
     let lists = order::preference_lists(&zones, request.tablets, holders, request.holders);
     // `Zones::new` has checked that the count is at most `REPLICA_COUNT_MAX`.

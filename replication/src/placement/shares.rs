@@ -1,5 +1,6 @@
 //! A report for operators that compares the replicas each node holds with its fair share.
 
+use super::Limits;
 use super::fair_share::fair_shares;
 use super::map::Placement;
 use super::zones::{NodeSpec, ReplicationFactor, Zones};
@@ -82,7 +83,11 @@ impl Shares {
             .nodes
             .iter()
             .map(|node| node.id)
-            .zip(fair_shares(&zones, tablet_count).into_iter().map(|share| share.value()))
+            .zip(
+                fair_shares(&zones, tablet_count, &Limits::new())
+                    .into_iter()
+                    .map(|share| share.value()),
+            )
             .collect();
         let by_weight = shares_by_weight(nodes, factor, tablet_count, &ideals);
         let mut shares = Vec::new();

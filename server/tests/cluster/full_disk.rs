@@ -1,6 +1,6 @@
 //! Nodes whose disks are full, on small tmpfs mounts. Skipped where mounting is not allowed.
 
-use super::formation::wait_for_voters;
+use super::formation::{start_nodes, wait_for_voters};
 use super::node::{NodeProcess, wait_until};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -207,6 +207,29 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     for key in &keys {
         assert_eq!(fourth.cli_ok(&["get", key, "--level", "all"]).trim(), "600");
     }
+}
+
+#[test]
+#[ignore = "ci"]
+fn small_node_that_joins_gets_only_what_fits() {
+    let nodes = start_nodes(3, &[]);
+    nodes[0].cli_ok(&["keyspace", "create", "bulk", "--tablets", "32"]);
+    // By its weight, the new node would get 43 MiB.
+    for number in 0..1000 {
+        wait_until("a put succeeds", || put_once(&nodes[0], "bulk", &number.to_string()).is_ok());
+    }
+    let Some((_volume, small)) = &start_on_volume(&["--join", &nodes[0].peer_address]) else {
+        return;
+    };
+    let own = || super::recover::status(small)["nodes"][3].clone();
+    wait_until("the node is limited", || own()["is_limited_by_space"] == true);
+    small.wait_for_rebalancing();
+    wait_until("it has some data", || own()["bytes"].as_u64() > Some(1 << 20));
+    wait_until("the cluster is healthy", || !small.cli_ok(&["status"]).contains("disk full"));
+    assert_eq!(own()["weight"], 100);
+    (0..20).for_each(|number| {
+        small.cli_ok(&["put", "-k", "bulk", &number.to_string(), "oak", "--level", "all"]);
+    });
 }
 
 /// Corrupts a stopped node of a cluster, has `restart` start it, and checks that it serves again.

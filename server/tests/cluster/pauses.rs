@@ -1,9 +1,11 @@
-//! What clients see of a node that was paused.
+//! What clients see of a node that was paused, and the limits on the resets of a connection.
 
 use super::formation::start_nodes;
 use super::node::NodeProcess;
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -51,4 +53,32 @@ fn node_without_a_majority_never_reports_a_keyspace_as_absent() {
     others.iter().for_each(|node| node.signal(libc::SIGSTOP));
     assert_eq!(code("forest"), Code::Unavailable);
     others.iter().for_each(|node| node.signal(libc::SIGCONT));
+}
+
+#[test]
+fn endless_stream_errors_close_the_connection() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const GO_AWAY: u8 = 7;
+    let node = NodeProcess::start(&[]);
+    for address in [&node.client_address, &node.peer_address] {
+        let mut socket = TcpStream::connect(address).unwrap();
+        socket.set_nodelay(true).unwrap();
+        socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
+        let reset_count = (0..2000u32).position(|number| {
+            // The request has a method, but no scheme and no path.
+            let stream = (2 * number + 1).to_be_bytes();
+            socket.write_all(&[&[0, 0, 1, HEADERS, 5], &stream[..], &[0x82]].concat()).unwrap();
+            loop {
+                let mut head = [0; 9];
+                socket.read_exact(&mut head).unwrap();
+                let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+                socket.read_exact(&mut vec![0; length as usize]).unwrap();
+                if matches!(head[3], RESET | GO_AWAY) {
+                    return head[3] == GO_AWAY;
+                }
+            }
+        });
+        assert_eq!(reset_count, Some(1024), "{address}");
+    }
 }

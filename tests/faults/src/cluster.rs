@@ -5,6 +5,7 @@ use crate::dispatch::Dispatcher;
 use crate::machine::{Admission, Machine, Program};
 use crate::network::MACHINE_COUNT;
 use crate::system::{PATIENCE, Result, poll};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -90,8 +91,10 @@ pub(crate) struct Cluster {
     pub(crate) engines: Vec<Engine>,
     /// The number of tablets of the workloads after the last completed split.
     pub(crate) tablet_count: u32,
-    dispatcher: Arc<Dispatcher>,
-    runtime: Handle,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) runtime: Handle,
+    /// The binary of the servers and the commands.
+    pub(crate) program: PathBuf,
     /// What happened to the cluster, for the report of a failure.
     pub(crate) timeline: Vec<String>,
     /// True if each event is also printed at once.
@@ -106,6 +109,7 @@ impl Cluster {
         program: &Program,
         dispatcher: Arc<Dispatcher>,
     ) -> Result<Cluster> {
+        std::fs::write(crate::archive::key_path(), "0f".repeat(32))?;
         let machine = |index| Machine::new(index, index % datacenter_count, program.clone());
         let machines = (0..MACHINE_COUNT).map(machine).collect::<Result<_>>()?;
         Ok(Cluster {
@@ -114,6 +118,7 @@ impl Cluster {
             tablet_count: TABLET_COUNT,
             dispatcher,
             runtime: Handle::current(),
+            program: program.path.clone(),
             timeline: Vec::new(),
             is_verbose: false,
         })

@@ -82,7 +82,7 @@ impl Dispatcher {
         operation: impl Fn(W, u64, Random) -> F,
     ) {
         let mut tasks = JoinSet::new();
-        while !self.is_stopped.load(SeqCst) {
+        while !self.is_stopped() {
             let count = 1 + random.below(BURST_COUNT_MAX);
             let divisor = if self.is_throttled.load(SeqCst) { THROTTLE_DIVISOR } else { 1 };
             tokio::time::sleep(Duration::from_secs(count) * divisor / rate).await;
@@ -103,6 +103,10 @@ impl Dispatcher {
     /// Lowers or restores the rate, to leave CPU time for other requests.
     pub(crate) fn set_throttled(&self, is_throttled: bool) {
         self.is_throttled.store(is_throttled, SeqCst);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(SeqCst)
     }
 
     pub(crate) fn stop(&self) {

@@ -1,5 +1,7 @@
 //! Injects faults, ends them, and verifies that each took effect. The submodules have the faults.
 
+mod bulk;
+mod can_stop;
 mod changes;
 mod corruption;
 mod full_disks;
@@ -9,11 +11,15 @@ mod lower_factor;
 mod machines;
 mod network;
 mod rebuild;
+mod space;
 mod splits;
 
+use crate::archive::Archive;
 use crate::cluster::Cluster;
 use crate::network::Network;
-use crate::schedule::{Change, NetworkFault, Round, Trial, name, shuffled};
+use crate::schedule::{
+    Change, MachineFault, NetworkFault, Round, Statement, Trial, name, shuffled,
+};
 use crate::system::Result;
 use crate::tally::Tally;
 use std::time::Duration;
@@ -31,11 +37,17 @@ pub(crate) struct Injector<'a> {
     pub(crate) change: Option<(Change, usize)>,
     /// The number of tablets after the split in progress.
     pub(crate) split: Option<u32>,
+    /// Set once the archive has started.
+    pub(crate) archive: Option<Archive>,
 }
 
 impl Injector<'_> {
     /// Runs one trial on a cluster of three nodes.
     pub(crate) fn run_trial(&mut self, trial: Trial) -> Result<()> {
+        // The archive would distort the measurements of the growth, which comes first.
+        if trial != Trial::Growth {
+            self.start_archive()?;
+        }
         match trial {
             Trial::Impairment(impairment) => impairments::run(self, impairment),
             Trial::AllDisksFull => full_disks::run(self),
@@ -48,6 +60,7 @@ impl Injector<'_> {
     /// [`Injector::finish_change`] is called. At most one replica of a tablet is thus destroyed at
     /// any time.
     pub(crate) fn run_round(&mut self, round: Round) -> Result<()> {
+        self.start_archive()?;
         if round.change.is_some() {
             self.finish_change()?;
         } else if round.split.is_some() {
@@ -69,6 +82,16 @@ impl Injector<'_> {
             // The failure detector takes 1.8 s, so some faults end before it reacts.
             self.idle(600, 2600)?;
         }
+        if let Some(statement) = round.statement {
+            let is_stuck =
+                matches!(round.machine, Some(MachineFault::Pause | MachineFault::FullDisk));
+            let (mut members, _) = self.draw_members();
+            members.retain(|it| !is_stuck || victims.iter().flatten().all(|victim| victim != it));
+            if statement == Statement::CanStop {
+                self.cluster.watch(can_stop::DETECTION_TIME, |_| false)?;
+            }
+            self.check(statement, &members)?;
+        }
         let is_network_effective = self.network.heal()?;
         self.cluster.note("network healed");
         if let Some(fault) = round.network.filter(|fault| *fault != NetworkFault::ClockSkew) {
@@ -88,6 +111,31 @@ impl Injector<'_> {
     pub(crate) fn finish_change(&mut self) -> Result<()> {
         splits::finish(self)?;
         self.change.take().map_or(Ok(()), |(change, index)| changes::finish(self, change, index))
+    }
+
+    fn start_archive(&mut self) -> Result<()> {
+        if self.archive.is_none() && self.tally.includes(&name(Statement::Restore)) {
+            self.archive = Some(Archive::start(self.cluster, &mut self.random)?);
+        }
+        Ok(())
+    }
+
+    /// Acts on a statement of the cluster. It asks and stops only the nodes on `machines`.
+    fn check(&mut self, statement: Statement, machines: &[usize]) -> Result<()> {
+        if !self.tally.includes(&name(statement)) {
+            return Ok(());
+        }
+        if statement == Statement::CanStop {
+            return can_stop::check(self, machines);
+        }
+        let serving = self.cluster.supervise()?;
+        let machine = machines.iter().find(|it| serving.contains(it));
+        let Some((archive, machine)) = self.archive.as_ref().zip(machine) else { return Ok(()) };
+        match archive.check(self.cluster, *machine, &mut self.random) {
+            Ok(write_count) => self.count(statement, write_count > 0),
+            Err(reason) => self.tally.violations.push(format!("FalseStatement: {reason}")),
+        }
+        Ok(())
     }
 
     fn count(&mut self, fault: impl std::fmt::Debug, has_fired: bool) {

@@ -10,7 +10,7 @@ use treering_client::unstable::{tablet_of, token_of};
 
 /// A key in a keyspace. Reads and deletes use the default level, which is `QUORUM`, and
 /// linearizable in a Raft keyspace.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct PlainKey {
     pub(crate) keyspace: String,
     pub(crate) name: String,
@@ -19,8 +19,13 @@ pub(crate) struct PlainKey {
 impl PlainKey {
     /// Returns one key of each tablet, in tablet order. Their names begin with `prefix`.
     pub(crate) fn covering(keyspace: &str, prefix: &str) -> Vec<PlainKey> {
-        let tablet = |name: &str| tablet_of(token_of(name.as_bytes()), TABLET_COUNT as usize);
-        let names = (0..TABLET_COUNT as usize).filter_map(|index| {
+        PlainKey::covering_count(keyspace, prefix, TABLET_COUNT)
+    }
+
+    /// Like [`PlainKey::covering`], for a keyspace that may have split.
+    pub(crate) fn covering_count(keyspace: &str, prefix: &str, tablet_count: u32) -> Vec<PlainKey> {
+        let tablet = |name: &str| tablet_of(token_of(name.as_bytes()), tablet_count as usize);
+        let names = (0..tablet_count as usize).filter_map(|index| {
             (0..).map(|number| format!("{prefix}-{number}")).find(|name| tablet(name) == index)
         });
         names.map(|name| PlainKey { keyspace: keyspace.to_owned(), name }).collect()

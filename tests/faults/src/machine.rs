@@ -8,7 +8,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use treering_launcher::Process;
 
-const DISK_BYTES: u64 = 256 << 20;
+/// The size of the disk of each machine.
+const DISKS_MIB: [u64; MACHINE_COUNT] = [256, 224, 384, 192, 320, 208];
 const BLOCK_BYTES: u64 = 4096;
 /// Small memtables make the node flush and compact during a short run.
 const MEMORY: &str = "8MiB";
@@ -99,7 +100,7 @@ impl Machine {
 
     /// Starts a new node on an empty disk.
     pub(crate) fn install(&mut self, admission: Admission) -> Result<()> {
-        self.disk = Some(Ext4Image::create(DISK_BYTES, &self.directory.join("disk"))?);
+        self.disk = Some(Ext4Image::create(DISKS_MIB[self.index] << 20, &self.disk_path())?);
         self.admission = Some(admission);
         self.start()
     }
@@ -124,6 +125,7 @@ impl Machine {
         command.args(self.program.bug.iter().map(|bug| format!("TREERING_PLANTED={bug}")));
         // Earlier versions ignore these variables, but would reject the flags.
         command.arg(format!("TREERING_DYNAMODB_LISTEN={}:{DYNAMODB_PORT}", address(self.index)));
+        command.arg(format!("TREERING_ARCHIVE_KEY={}", crate::archive::key_path().display()));
         command
             .args(self.program.rebuilds.then(|| format!("TREERING_REBUILD_AFTER={REBUILD_AFTER}")));
         // The number of shards differs between nodes, and changes with every restart.
@@ -235,7 +237,8 @@ impl Machine {
     /// Allocates all free space of the disk.
     pub(crate) fn fill_disk(&self) {
         // The command is expected to fail, and keeps the blocks that it could allocate.
-        let _ = run(&format!("fallocate -l {DISK_BYTES} {}/disk/filler", self.directory.display()));
+        let (size_mib, disk) = (DISKS_MIB[self.index], self.disk_path());
+        let _ = run(&format!("fallocate -l {size_mib}MiB {}/filler", disk.display()));
     }
 
     /// Allocates the free space of the disk, except for `left_bytes`.

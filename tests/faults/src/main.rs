@@ -1,5 +1,6 @@
 //! Fault tests on real server processes. `README.md` in this package is the manual.
 
+mod archive;
 mod availability;
 mod check;
 mod clients;
@@ -18,6 +19,7 @@ mod keys;
 mod load;
 mod machine;
 mod network;
+mod operator;
 mod pacer;
 mod raft;
 mod run;
@@ -50,8 +52,8 @@ struct Arguments {
     /// Seconds of faults in each run. A run goes on until every kind of fault has fired
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=3600))]
     secs: u64,
-    /// Leave out the trials, FileCorruption and Rebuild. End each run after --secs if enough
-    /// operations have succeeded, even if some kinds of fault have not fired
+    /// Leave out the trials, the statements and the slow changes. End each run after --secs if
+    /// enough operations have succeeded, even if some kinds of fault have not fired
     #[arg(long)]
     quick: bool,
     /// Test only the keyspaces with this engine [default: both, in one cluster]

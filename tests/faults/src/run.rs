@@ -78,8 +78,9 @@ impl Run<'_> {
         let dispatcher = &self.load.dispatcher;
         let deadline = dispatcher.now() + Duration::from_secs(self.arguments.secs);
         let (cluster, tally) = (&mut self.cluster, &mut self.tally);
+        let (change, split, archive) = (None, None, None);
         let mut injector =
-            Injector { cluster, network, random: victims, tally, change: None, split: None };
+            Injector { cluster, network, random: victims, tally, change, split, archive };
         let mut pacer =
             Pacer { arguments: self.arguments, load: &self.load, deadline, random: &mut random };
         let has_rounds = !self.arguments.kinds().is_disjoint(&round_kinds());
@@ -101,6 +102,7 @@ impl Run<'_> {
         tasks.into_iter().try_for_each(|task| self.runtime.block_on(task))?;
         self.cluster.note("clients stopped");
         self.cluster.await_convergence()?;
+        self.cluster.wait("the status to show no problem", |cluster| cluster.has_no_problem())?;
         self.cluster.note("converged");
         if let Some(clients) = &self.load.raft {
             clients.read_final_state(&mut self.cluster)?;

@@ -2,7 +2,7 @@
 //!
 //! A run begins with *trials*, which inject one fault at a time into a cluster of three nodes. It
 //! continues with *rounds*. A round has one machine fault, which may overlap with a network fault,
-//! a change that moves data, and a split.
+//! a change that moves data, a split, and the check of a statement.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -71,25 +71,36 @@ pub(crate) enum Change {
     Corruption,
     FileCorruption,
     Rebuild,
+    SmallDisk,
+    FullNode,
+}
+
+/// A prediction of a command, on which the suite acts during the faults.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Statement {
+    CanStop,
+    Restore,
 }
 
 /// A doubling of the tablets of all workloads.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Split;
 
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Round {
     pub(crate) network: Option<NetworkFault>,
     pub(crate) change: Option<Change>,
     pub(crate) split: Option<Split>,
     pub(crate) machine: Option<MachineFault>,
+    pub(crate) statement: Option<Statement>,
 }
 
 impl Round {
     /// Returns the names of the round's faults.
     pub(crate) fn names(self) -> impl Iterator<Item = String> {
         let (network, change) = (self.network.map(name), self.change.map(name));
-        [network, change, self.split.map(name), self.machine.map(name)].into_iter().flatten()
+        let (machine, statement) = (self.machine.map(name), self.statement.map(name));
+        [network, change, self.split.map(name), machine, statement].into_iter().flatten()
     }
 
     /// Returns the round without the faults that `kinds` lacks.
@@ -99,6 +110,7 @@ impl Round {
             change: self.change.filter(|it| kinds.contains(&name(it))),
             split: self.split.filter(|it| kinds.contains(&name(it))),
             machine: self.machine.filter(|it| kinds.contains(&name(it))),
+            statement: self.statement.filter(|it| kinds.contains(&name(it))),
         }
     }
 }
@@ -125,7 +137,9 @@ pub(crate) fn full_kinds(seed: u64) -> Kinds {
 
 /// Returns the kinds that take only seconds, and have no time limit that a busy machine could miss.
 pub(crate) fn quick_kinds() -> Kinds {
-    &round_kinds() - &[Change::FileCorruption, Change::Rebuild].map(name).into()
+    use {Change::*, Statement::*};
+    let changes = [FileCorruption, Rebuild, SmallDisk, FullNode].map(name);
+    &round_kinds() - &changes.into_iter().chain([CanStop, Restore].map(name)).collect()
 }
 
 /// Returns the name under which a fault is counted.
@@ -155,9 +169,9 @@ pub(crate) fn draw_trials(random: &mut Random) -> Vec<Trial> {
     trials
 }
 
-/// Returns rounds that contain 3 splits, and every other kind of their faults once.
+/// Returns rounds that contain 3 splits, 4 statements, and every other kind of their faults once.
 pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
-    use {Change::*, MachineFault::*, NetworkFault::*};
+    use {Change::*, MachineFault::*, NetworkFault::*, Statement::*};
     let machine = [Kill, Pause, FullDisk, PowerCut, TotalPowerCut, DatacenterLoss, LeaderLoss];
     let network = spread(&[Partition, OneWayPartition, Delay, ClockSkew], machine.len(), random);
     loop {
@@ -167,8 +181,8 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
             .map(|((machine, &network), change)| Round {
                 network,
                 change,
-                split: None,
                 machine: Some(machine),
+                ..Round::default()
             })
             .collect();
         // With one voter destroyed and another down, 3 voters might not elect a new leader.
@@ -185,8 +199,13 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
         }
         // Other faults would postpone the rebuild, so they overlap only with the node's return.
         let free = rounds.iter().position(|it| it.change.is_none());
-        let rebuild = Round { network: None, change: Some(Rebuild), split: None, machine: None };
-        rounds.insert(free.expect("2 rounds have no change"), rebuild);
+        let alone = |change| Round { change: Some(change), ..Round::default() };
+        let statements = spread(&[CanStop, CanStop, Restore, Restore], rounds.len(), random);
+        rounds.iter_mut().zip(statements).for_each(|(round, it)| round.statement = it);
+        rounds.insert(free.expect("2 rounds have no change"), alone(Rebuild));
+        for change in [SmallDisk, FullNode] {
+            rounds.insert(random.below(rounds.len() as u64) as usize, alone(change));
+        }
         return rounds;
     }
 }

@@ -28,6 +28,11 @@ impl Tally {
         *self.fired.entry(kind).or_default() += u32::from(has_fired);
     }
 
+    /// Returns true if the run injects this kind.
+    pub(crate) fn includes(&self, kind: &str) -> bool {
+        self.fired.contains_key(kind)
+    }
+
     pub(crate) fn has_fired(&self, kind: &str) -> bool {
         self.fired.get(kind).is_some_and(|count| *count > 0)
     }

@@ -6,7 +6,7 @@
 //!
 //! For each attribute `x` of the table's first item, `#x` is its name and `:x` is its value.
 
-use super::table::{self, ITEM, KEY, constant};
+use super::table::{self, KEY, PARSED_ITEM, constant};
 use crate::Target;
 use crate::input::Input;
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ const KINDS: [(&str, &str); 5] = [
 fn call((operation, parameter): (&str, &str), text: &str) -> Option<Value> {
     let mut body = json!({"TableName": "tab", "Key": constant(KEY), parameter: text});
     body["ReturnValues"] = json!((operation == "UpdateItem").then_some("UPDATED_NEW"));
-    let item = constant(ITEM);
+    let item = &*PARSED_ITEM;
     for (at, sign) in text.match_indices(['#', ':']) {
         let name = text[at + 1..].split(|it: char| !it.is_ascii_alphanumeric()).next()?;
         match (sign, item.get(name)) {

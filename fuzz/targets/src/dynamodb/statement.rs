@@ -6,7 +6,7 @@
 //!
 //! The parameters are attributes of the table's first item.
 
-use super::table::{self, ITEM, constant};
+use super::table::{self, PARSED_ITEM};
 use crate::Target;
 use crate::input::Input;
 use serde_json::json;
@@ -21,7 +21,7 @@ pub(crate) const TARGET: Target = Target {
 const PARAMETERS: [&str; 6] = ["h", "r", "b", "m", "ss", "l"];
 
 pub(crate) fn accepts(data: &[u8]) -> bool {
-    let (mut input, item) = (Input::new(data), constant(ITEM));
+    let (mut input, item) = (Input::new(data), &*PARSED_ITEM);
     let (operation, text) = (input.u8(), String::from_utf8_lossy(input.rest()));
     let mut statement = json!({"Statement": text});
     if let count @ 1.. = text.matches('?').count() {

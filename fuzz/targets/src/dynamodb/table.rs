@@ -28,6 +28,7 @@ pub(super) const ITEM: &str = r#"{"h":{"S":"a"},"r":{"N":"1"},"b":{"B":"AP8="},"
 "s":{"S":"é\n\u0000"},"t":{"BOOL":true},"z":{"NULL":true},"ss":{"SS":["b","a"]},"ns":{"NS":["1"]},
 "bs":{"BS":["AA=="]},"l":{"L":[{"N":"1"},{"M":{}}]},"m":{"M":{"l":{"L":[{"S":""}]}}},
 "k":{"S":"N"}}"#;
+pub(super) static PARSED_ITEM: LazyLock<Value> = LazyLock::new(|| constant(ITEM));
 const OTHER_ITEM: &str = r#"{"h":{"S":"a"},"r":{"N":"2"},"b":{"B":"AP8="}}"#;
 
 /// The node with the table, and the table's items.
@@ -87,7 +88,11 @@ pub(super) fn serve(head: &Parts, body: &[u8]) -> Option<Value> {
 /// accepted one must leave only items that a client could have put.
 pub(super) fn call(operation: &str, body: impl AsRef<[u8]>) -> Option<Value> {
     let node = ORIGINAL.0.fork();
-    let (output, items) = (call_on(&node, operation, body.as_ref()), scan(&node));
+    let output = call_on(&node, operation, body.as_ref());
+    if node.has_same_entries(&ORIGINAL.0) {
+        return output;
+    }
+    let items = scan(&node);
     if items != ORIGINAL.1 {
         assert!(output.is_some(), "a rejected request has changed the table");
         for item in items.iter().filter_map(Value::as_array).flatten() {

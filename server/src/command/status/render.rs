@@ -168,6 +168,7 @@ fn node_notes(status: &StatusResponse, node: &NodeStatus) -> Vec<String> {
         absence,
         node.is_starting.then(|| "is starting, and serves no clients yet".to_owned()),
         (node.is_in_maintenance && !names_maintenance).then(|| "is in maintenance".to_owned()),
+        node.is_limited_by_space.then(|| "its disk space limits its share".to_owned()),
         describe_links(status, node),
         node.certificate_left_s.and_then(describe_certificate),
         skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
@@ -333,6 +334,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "down_s": node.down_s,
         "is_starting": node.is_starting,
         "is_in_maintenance": node.is_in_maintenance,
+        "is_limited_by_space": node.is_limited_by_space,
         "rebuild": node.rebuild.as_ref().map(|it| json!({
             "starts_in_s": it.starts_in_s,
             "has_started": it.has_started,

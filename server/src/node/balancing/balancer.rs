@@ -5,7 +5,7 @@
 
 use super::load_sampler::LoadSampler;
 use super::splitter::Splitter;
-use super::{reports, space_reclaimer, tablet_sizes};
+use super::{reports, space_keeper, space_reclaimer, tablet_sizes};
 use crate::settings::Config;
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
@@ -48,6 +48,7 @@ pub(crate) fn spawn(supervisor: &Supervisor, meta: &Meta, driver: &Arc<Driver>, 
     if scaling.balance {
         let balancer = Balancer { meta: meta.clone(), clock };
         supervisor.spawn("balancer", balancer.run(weak()));
+        supervisor.spawn("space-keeper", space_keeper::run(meta.clone(), weak(), clock));
     }
 }
 

@@ -5,7 +5,8 @@
 //! | `load_sampler` | Measures the node's load. |
 //! | `balancer` | Swaps replicas between busy and quiet nodes. |
 //! | `splitter` | Splits the tablets of keyspaces that have too few. |
-//! | `reports` | Fetches the loads of the tablets for both. |
+//! | `space_keeper` | Moves replicas off disks that they would fill. |
+//! | `reports` | Fetches the loads of the tablets for those 3. |
 //! | `tablet_sizes` | Measures the sizes of the node's replicas. |
 //! | `pacing` | Spaces the samples and the size measurements by their cost. |
 //! | `rebalance_progress` | Estimates the remaining time of rebalancing. |
@@ -16,6 +17,7 @@ mod load_sampler;
 mod pacing;
 pub mod rebalance_progress;
 mod reports;
+mod space_keeper;
 mod space_reclaimer;
 mod splitter;
 mod tablet_sizes;

@@ -1,4 +1,4 @@
-//! Fetches the load of every tablet from the nodes, for the balancer and the splitter.
+//! Fetches the load of every tablet from the nodes, for the tasks of the metadata leader.
 
 use futures_util::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
@@ -16,6 +16,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const FETCH_COUNT_MAX: usize = 16;
 /// The tablet rates of a node are too low until it has run for this long.
 const WARM_UP_S: u64 = 10;
+/// The obstacle with which an operator suspends automatic moves.
+pub(super) const PAUSED: &str = "has received stop-rebalancing within the last hour";
 
 /// The load of one node.
 pub(super) struct Report {
@@ -50,9 +52,7 @@ async fn fetch_one(meta: &Meta, node: NodeId) -> Option<StatusResponse> {
 fn obstacle(cluster: &Cluster, response: &StatusResponse) -> Option<&'static str> {
     Some(match response.nodes.first() {
         None => "did not respond",
-        Some(it) if it.balancing_paused_s > 0 => {
-            "has received stop-rebalancing within the last hour"
-        }
+        Some(it) if it.balancing_paused_s > 0 => PAUSED,
         Some(it) if !it.trouble.is_empty() => "has a storage fault",
         Some(it) if it.uptime_s < WARM_UP_S => "has just started",
         Some(_) if response.epoch != cluster.epoch().0 => "has different cluster metadata",

@@ -10,10 +10,11 @@ use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::base::task::run_blocking;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
+use treering_replication::node::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Neighbouring tablets share SST files, so reclaiming waits for the end of a series of moves, but
-/// at most this long.
+/// at most this long, and not on a disk that is half full.
 const DELAY_MAX: Duration = Duration::from_secs(120);
 
 /// Runs until the driver is dropped.
@@ -23,12 +24,13 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
     let mut deadline = DELAY_MAX;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(store) = driver.upgrade().map(|it| Arc::clone(it.store())) else { return };
+        let inspect = |it: Arc<Driver>| (Arc::clone(it.store()), it.inspect(is_half_full));
+        let Some((store, is_urgent)) = driver.upgrade().map(inspect) else { return };
         let count = store.span_delete_count();
         let is_quiet = std::mem::replace(&mut previous_count, count) == count
             && !meta.state().is_rebalancing();
         if reclaimed_count != Some(count) {
-            if !is_quiet && clock.elapsed() < deadline {
+            if !is_quiet && !is_urgent && clock.elapsed() < deadline {
                 continue;
             }
             match run_blocking(move || store.reclaim_deleted_spans()).await {
@@ -42,4 +44,9 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
         }
         deadline = clock.elapsed() + DELAY_MAX;
     }
+}
+
+fn is_half_full(node: &Node) -> bool {
+    node.load(node.id())
+        .is_some_and(|it| (1..2 * it.disk_used_bytes).contains(&it.disk_capacity_bytes))
 }

@@ -62,7 +62,7 @@ impl Splitter {
                 }
                 continue;
             }
-            match self.meta.split(command).await {
+            match self.meta.commit_feature(command).await {
                 Ok(()) => publish(&self.meta, self.clock, vec![Event::Info(reason)]),
                 Err(error) => {
                     tracing::info!(%error, reason, "a split is postponed");

@@ -232,6 +232,7 @@ impl AdminService {
                 is_voter,
                 down_s: outage.map(|outage| outage.duration.as_secs()),
                 is_in_maintenance: state.cluster.maintenance().contains(&id),
+                is_limited_by_space: state.cluster.is_limited(id),
                 rebuild,
                 ..reported.unwrap_or(from_metadata)
             });

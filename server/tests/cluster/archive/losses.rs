@@ -83,24 +83,32 @@ fn merge_of_the_recovery_page_replaces_stale_values_and_keeps_newer_ones() {
     let page = std::fs::read_to_string(path).unwrap();
     let flags = page.split_once("\n5. ").unwrap().1.split('`').nth(1).unwrap();
     let (target, names) = (Target::directory(), ["raft", "quorum"]);
-    let [[original], [recovered]] = [(); 2].map(|()| target.start_cluster());
+    let [mut first, mut second, mut survivor] = target.start_cluster();
     for name in names {
-        for node in [&recovered, &original] {
-            ok(node, &format!("keyspace create {name} --engine {name} --tablets 2"));
-        }
-        put_random(&recovered, name, 0..100, 8);
-        put_random(&original, name, 0..128, 16);
+        ok(&first, &format!("keyspace create {name} --engine {name} --tablets 2"));
+        put_random(&first, name, 0..100, 8);
+        // The survivor must have the old values.
+        ok(&survivor, &format!("scan -k {name} --level all --keys-only"));
     }
-    original.cli_ok(&target.start(SCHEDULE));
-    for name in names {
-        wait_for_windows::<1>(&original, name);
-    }
-    original.cli_ok(&words("archive stop"));
-    for name in names {
-        for node in [&original, &recovered] {
-            ok(node, &format!("put -k {name} 7 newer"));
-        }
-        recovered.cli_ok(&target.open(&format!("restore -k {name} {flags}")));
-        assert_eq!(scan(&recovered, name), scan(&original, name), "{name}");
+    first.cli_ok(&target.start(SCHEDULE));
+    survivor.kill();
+    names.iter().for_each(|name| put_random(&first, name, 0..128, 16));
+    let points = names.map(|name| {
+        let written_ms = now_ms();
+        let status = wait_for_status(&first, |it| report(it, name).protected_ms > written_ms);
+        (format_time(report(&status, name).windows.last().unwrap().last_ms), scan(&first, name))
+    });
+    first.kill();
+    second.kill();
+    survivor.launch();
+    crate::recover::recover(&survivor, &[1, 2]);
+    ok(&survivor, "status --wait");
+    for (name, (time, mut expected)) in names.into_iter().zip(points) {
+        ok(&survivor, &format!("put -k {name} 7 newer"));
+        let stale = scan(&survivor, name);
+        assert!(stale.len() <= 100 && stale.len() > 1, "{name} has {} keys", stale.len());
+        expected.extend(stale.into_iter().filter(|(key, _)| key.0 == "7"));
+        survivor.cli_ok(&target.open(&format!("restore -k {name} --at {time} {flags}")));
+        assert_eq!(scan(&survivor, name), expected, "{name}");
     }
 }

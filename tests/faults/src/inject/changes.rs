@@ -1,6 +1,6 @@
 //! Changes after which the cluster has to copy tablets. They continue during later rounds.
 
-use super::{Injector, corruption, rebuild};
+use super::{Injector, corruption, rebuild, space};
 use crate::cluster::{Cluster, REPLICATION_FACTOR, require};
 use crate::machine::Admission;
 use crate::network::MACHINE_COUNT;
@@ -19,7 +19,7 @@ pub(super) fn begin(injector: &mut Injector<'_>, change: Change) -> Result<(Chan
     let spare = injector.cluster.spare_machine();
     let index = match change {
         Change::Join => spare.ok_or("no machine is left for a new node")?,
-        Change::Rebuild => rebuild::choose_victim(injector)?,
+        Change::Rebuild | Change::SmallDisk | Change::FullNode => rebuild::choose_victim(injector)?,
         _ => members[0],
     };
     injector.cluster.note(format!("{change:?} of machine {index}"));
@@ -35,24 +35,29 @@ pub(super) fn begin(injector: &mut Injector<'_>, change: Change) -> Result<(Chan
         (Change::Corruption, _) => corruption::corrupt_values(injector, index)?,
         (Change::FileCorruption, _) => corruption::corrupt_any_file(injector, index)?,
         (Change::Rebuild, Some(node)) => rebuild::lose_node(injector, index, node)?,
+        (Change::SmallDisk, _) => space::overflow(injector, index)?,
+        (Change::FullNode, _) => space::fill(injector, index)?,
     }
     Ok((change, index))
 }
 
 /// Completes a change, and waits for full redundancy.
 pub(super) fn finish(injector: &mut Injector<'_>, change: Change, index: usize) -> Result<()> {
-    let is_corruption = matches!(change, Change::Corruption | Change::FileCorruption);
+    use Change::{Corruption, FileCorruption, FullNode, SmallDisk};
+    let is_counted = matches!(change, Corruption | FileCorruption | SmallDisk | FullNode);
     match change {
         Change::Drain => remove(injector, index)?,
         Change::Corruption | Change::FileCorruption => {
             corruption::await_healing(injector.cluster, index)?;
         }
         Change::Rebuild => rebuild::await_share(injector.cluster, index)?,
+        Change::SmallDisk | Change::FullNode => space::finish(injector.cluster, index)?,
         Change::Join | Change::Replacement => {}
     }
     // This also verifies that the cluster consists of exactly the expected nodes.
     injector.cluster.await_redundancy()?;
-    if !is_corruption {
+    injector.cluster.wait("the status to show no problem", |cluster| cluster.has_no_problem())?;
+    if !is_counted {
         injector.count(change, true);
     }
     let nodes: Vec<_> = injector.cluster.machines.iter().map(|it| it.node.unwrap_or(0)).collect();

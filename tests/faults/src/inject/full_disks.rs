@@ -1,15 +1,11 @@
 //! Fills the disks of all nodes with data, and checks that deletes and a drop make room again.
 
-use super::{Injector, machines};
+use super::{Injector, bulk, machines};
 use crate::cluster::{Cluster, Engine, Progress, TABLET_COUNT, require};
 use crate::keys::PlainKey;
 use crate::schedule::Trial;
 use crate::system::Result;
-use bytes::Bytes;
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::proto::Level;
 use treering_random::Random;
 
@@ -18,8 +14,6 @@ use treering_random::Random;
 const ROOM_BYTES: u64 = 8 << 20;
 /// A disk that rejects large values still has room for small ones.
 const VALUE_SIZES_BYTES: [usize; 3] = [64 << 10, 8 << 10, 1 << 10];
-const BATCH_COUNT: usize = 16;
-const BULK_KEYSPACE: &str = "bulk";
 /// A nearly full node throttles its writes while it collects garbage.
 const FILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit of each step on the full disks.
@@ -28,7 +22,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn run(injector: &mut Injector<'_>) -> Result<()> {
     let (members, _) = injector.draw_members();
     let cluster = &mut *injector.cluster;
-    cluster.create_keyspace(BULK_KEYSPACE, Engine::Quorum, TABLET_COUNT)?;
+    cluster.create_keyspace(bulk::KEYSPACE, Engine::Quorum, TABLET_COUNT)?;
     let keys: Vec<_> =
         cluster.engines.iter().flat_map(|it| PlainKey::covering(it.name(), "doomed")).collect();
     cluster.wait("the keys to be written", |cluster| put_all(cluster, members[0], &keys))?;
@@ -49,7 +43,7 @@ pub(super) fn run(injector: &mut Injector<'_>) -> Result<()> {
     injector.count(Trial::AllDisksFull, is_full);
     members.iter().try_for_each(|machine| machines::free_disk(injector, *machine))?;
     injector.cluster.await_serving()?;
-    injector.cluster.drop_keyspace(BULK_KEYSPACE)
+    injector.cluster.drop_keyspace(bulk::KEYSPACE)
 }
 
 /// Writes until a small put at `ONE` fails for lack of space, which shows that all 3 replicas are
@@ -58,7 +52,8 @@ fn fill(cluster: &mut Cluster, machine: usize, random: &mut Random) -> Result<bo
     let (mut size_index, mut success_count) = (0, 0);
     let progress = cluster.wait_within(FILL_TIMEOUT, "the disks to fill", |cluster| {
         let value_bytes = VALUE_SIZES_BYTES[size_index];
-        let result = cluster.call(machine, async |it| put_batch(it, value_bytes, random).await);
+        let result = cluster
+            .call(machine, async |it| bulk::put_batch(it, value_bytes, Level::One, random).await);
         success_count = if result.is_ok() { success_count + 1 } else { 0 };
         if result.as_ref().is_err_and(|error| error.contains("no space left")) {
             size_index += 1;
@@ -72,23 +67,6 @@ fn fill(cluster: &mut Cluster, machine: usize, random: &mut Random) -> Result<bo
     Ok(progress.map_err(|reason| cluster.note(reason)).is_ok())
 }
 
-/// Writes incompressible values concurrently at `ONE`, and returns the first error.
-async fn put_batch(
-    channel: Channel,
-    value_bytes: usize,
-    random: &mut Random,
-) -> std::result::Result<(), Status> {
-    let mut puts = JoinSet::new();
-    for _ in 0..BATCH_COUNT {
-        let key =
-            PlainKey { keyspace: BULK_KEYSPACE.to_owned(), name: random.next_u64().to_string() };
-        let value = (0..value_bytes / 8).flat_map(|_| random.next_u64().to_le_bytes());
-        let (channel, value) = (channel.clone(), Bytes::from_iter(value));
-        puts.spawn(async move { key.put(channel, value, Level::One).await });
-    }
-    puts.join_all().await.into_iter().collect()
-}
-
 /// Deletes `keys`, drops the bulk keyspace, and writes `keys` again. Returns the time of each step,
 /// or the reason why one failed.
 fn make_room(
@@ -99,7 +77,7 @@ fn make_room(
     type Step<'a> = &'a dyn Fn(&mut Cluster) -> Progress;
     let steps: [(&str, Step<'_>); 3] = [
         ("deletes", &|cluster| keys.iter().try_for_each(|key| delete(cluster, machine, key))),
-        ("the drop", &|cluster| cluster.try_drop(BULK_KEYSPACE)),
+        ("the drop", &|cluster| cluster.try_drop(bulk::KEYSPACE)),
         ("puts", &|cluster| put_all(cluster, machine, keys)),
     ];
     let mut times = Vec::new();

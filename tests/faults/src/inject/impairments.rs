@@ -4,7 +4,7 @@ use super::{Injector, machines};
 use crate::availability::{BASELINE_DURATION, Check, KEYSPACE_PREFIX, Probes};
 use crate::cluster::{Cluster, Engine, gauge, require};
 use crate::freezer::Freezer;
-use crate::schedule::{Impairment, name};
+use crate::schedule::{Impairment, Statement, name};
 use crate::system::{CpuTime, PATIENCE, Result};
 use std::time::Duration;
 
@@ -63,6 +63,7 @@ pub(super) fn run(injector: &mut Injector<'_>, impairment: Impairment) -> Result
         check.report(&name(impairment), injector.cluster.now(), idle_percent, injector.tally);
     evidence.into_iter().for_each(|line| injector.cluster.note(line));
     drop(probes);
+    check_statements(injector, impairment, &members)?;
 
     let has_fired = end(injector, fault)?;
     injector.count(impairment, has_fired);
@@ -73,6 +74,25 @@ pub(super) fn run(injector: &mut Injector<'_>, impairment: Impairment) -> Result
         keyspaces.retain(|it| it.name.starts_with(KEYSPACE_PREFIX));
         keyspaces.iter().try_for_each(|it| cluster.try_drop(&it.name))
     })
+}
+
+/// Acts on the statements of the impaired cluster. `members` has the victim first.
+fn check_statements(
+    injector: &mut Injector<'_>,
+    impairment: Impairment,
+    members: &[usize],
+) -> Result<()> {
+    use Impairment::{CutLink, Deaf, Mute, SlowNetwork};
+    let is_stuck = !matches!(impairment, CutLink | Deaf | Mute | SlowNetwork);
+    // The stop of a healthy node is the harder one to predict.
+    let machines = Vec::from_iter(members[usize::from(is_stuck)..].iter().rev().copied());
+    if injector.random.one_in(3) {
+        injector.check(Statement::Restore, &machines)?;
+    }
+    if impairment == CutLink || injector.random.one_in(3) {
+        injector.check(Statement::CanStop, &machines)?;
+    }
+    Ok(())
 }
 
 /// Waits until no earlier fault has any effect. Returns the members, with the victim first.

@@ -74,11 +74,15 @@ pub(super) fn fill_disk(injector: &mut Injector<'_>, victim: usize) -> Result<bo
             key.delete(channel).await
         });
         // The status waits for the shards, which may in turn wait for space.
-        FULL_DISK_REPORTS.iter().any(|it| log.contains(it))
+        reports_full_disk(&log)
             || cluster.local_status(victim).is_some_and(|(node, _)| {
                 FULL_DISK_REPORTS.iter().any(|it| node.trouble.contains(it))
             })
     })
+}
+
+pub(super) fn reports_full_disk(log: &LogTail) -> bool {
+    FULL_DISK_REPORTS.iter().any(|it| log.contains(it))
 }
 
 /// Ends a fault.

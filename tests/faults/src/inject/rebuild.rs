@@ -4,9 +4,34 @@ use super::Injector;
 use crate::cluster::{Cluster, REPLICATION_FACTOR, require};
 use crate::machine::Admission;
 use crate::system::Result;
-use treering_client::proto::RemoveNodeRequest;
+use std::time::Duration;
+use treering_client::proto::{NodeStatus, RemoveNodeRequest};
 
-/// Returns a machine whose loss the placement rules allow to rebuild: it is not the last of its
+/// A rebuild may start this much later than its countdown has shown.
+const LATENESS_MAX: Duration = Duration::from_secs(5);
+
+/// The earliest start of a rebuild that the status has shown under the current leader.
+#[derive(Default)]
+struct Countdown {
+    leader: u64,
+    due: Option<Duration>,
+    lateness: Duration,
+}
+
+impl Countdown {
+    fn observe(&mut self, now: Duration, leader: u64, node: &NodeStatus) {
+        let starts_in_s = node.rebuild.as_ref().and_then(|rebuild| rebuild.starts_in_s);
+        // A new leader may start the delay again.
+        self.due.take_if(|_| std::mem::replace(&mut self.leader, leader) != leader);
+        if let Some(seconds) = starts_in_s {
+            let shown = now + Duration::from_secs(seconds);
+            let due = *self.due.insert(self.due.map_or(shown, |it| it.min(shown)));
+            (self.leader, self.lateness) = (leader, self.lateness.max(now.saturating_sub(due)));
+        }
+    }
+}
+
+/// Returns a machine whose replicas the placement rules allow to move: it is not the last of its
 /// datacenter, and enough nodes remain. Adds a node if there is none.
 pub(super) fn choose_victim(injector: &mut Injector<'_>) -> Result<usize> {
     loop {
@@ -32,15 +57,22 @@ pub(super) fn lose_node(injector: &mut Injector<'_>, victim: usize, node: u64) -
     let cluster = &mut *injector.cluster;
     cluster.machines[victim].kill()?;
     let (killed_at, other) = (cluster.now(), cluster.contact());
+    let mut countdown = Countdown::default();
     cluster.wait("the replicas of a dead node to be rebuilt", |cluster| {
+        let asked_at = cluster.now();
         let status = cluster.status(other)?;
         let dead = status.nodes.iter().find(|it| it.id == node).ok_or("the node is not listed")?;
+        countdown.observe(asked_at, status.leader, dead);
         let mut tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
         let is_rebuilt =
             tablets.all(|it| it.members.len() == REPLICATION_FACTOR && !it.members.contains(&node));
         require(is_rebuilt, format!("its rebuild is {:?}", dead.rebuild))?;
         require(!dead.is_voter, "it is still a metadata voter")
     })?;
+    if countdown.lateness > LATENESS_MAX {
+        let text = format!("FalseStatement: the rebuild started {:?} late", countdown.lateness);
+        injector.tally.violations.push(text);
+    }
     let elapsed_s = (cluster.now() - killed_at).as_secs_f64();
     injector
         .tally

@@ -1,0 +1,212 @@
+use super::*;
+use crate::balance::TabletReport;
+use crate::base::ids::TabletId;
+use crate::base::token::Tablets;
+use crate::cluster::{ClusterVersion, Command, RETRY_MS, Settings};
+use crate::placement::{NodeSpec, ReplicationFactor};
+use crate::version::Conflict;
+use treering_random::Random;
+
+const MIB: u64 = 1 << 20;
+const ID: KeyspaceId = KeyspaceId(1);
+
+/// A cluster with one keyspace of 3 replicas, whose plans are committed at once.
+struct Fixture {
+    cluster: Cluster,
+    policy: SpacePolicy,
+    now_us: u64,
+    /// By node, from ID 1 on. A node with 0 sends no report.
+    capacities_mib: Vec<u64>,
+    tablets_mib: Vec<u64>,
+    /// The data of the last node that belongs to no replica.
+    garbage_mib: u64,
+    plan_count: usize,
+}
+
+impl Fixture {
+    /// `racks` has one letter for each node.
+    fn new(racks: &str, capacities_mib: &[u64], tablets_mib: Vec<u64>) -> Fixture {
+        let mut cluster = Cluster::default();
+        cluster.raise(ClusterVersion::NEWEST);
+        racks.chars().for_each(|rack| add_node(&mut cluster, rack));
+        let settings = Settings {
+            name: "oak".to_owned(),
+            engine: "quorum".to_owned(),
+            factor: ReplicationFactor::Total(3),
+            tablets: Tablets::new(tablets_mib.len() as u32).unwrap(),
+            conflict: Conflict::Siblings,
+            retry_ms: RETRY_MS,
+        };
+        cluster.apply(&Command::CreateKeyspace(settings)).unwrap();
+        let (policy, capacities_mib) = (SpacePolicy::default(), capacities_mib.to_vec());
+        Fixture {
+            cluster,
+            policy,
+            now_us: 0,
+            capacities_mib,
+            tablets_mib,
+            garbage_mib: 0,
+            plan_count: 0,
+        }
+    }
+
+    fn report(&self, node: NodeId) -> NodeReport {
+        let tablets = self.cluster.keyspace(ID).unwrap().tablets();
+        let held = tablets.filter(|(_, it)| it.members().read.contains(&node));
+        let report = |id: TabletId| TabletReport {
+            disk_bytes: self.tablets_mib[id.0 as usize] * MIB,
+            requests_per_s: 0.0,
+        };
+        let tablets: BTreeMap<_, _> = held.map(|(id, _)| ((ID, id), report(id))).collect();
+        let is_last = node.0 as usize == self.capacities_mib.len();
+        NodeReport {
+            disk_used_bytes: tablets.values().map(|it| it.disk_bytes).sum::<u64>()
+                + u64::from(is_last) * self.garbage_mib * MIB,
+            disk_capacity_bytes: self.capacities_mib[node.0 as usize - 1] * MIB,
+            tablets,
+        }
+    }
+
+    fn used_mib(&self) -> Vec<u64> {
+        self.cluster.nodes().map(|node| self.report(node.id).disk_used_bytes / MIB).collect()
+    }
+
+    /// Plans every 10 s, and completes the moves in between.
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds / 10 {
+            self.now_us += 10_000_000;
+            let reports = self.cluster.nodes().map(|node| (node.id, self.report(node.id)));
+            let reports = reports.filter(|(_, it)| it.disk_capacity_bytes > 0).collect();
+            if let Some(plan) = self.policy.plan(self.now_us, &self.cluster, &reports) {
+                let base = self.cluster.clone();
+                self.cluster.apply_feature(&plan.command).unwrap();
+                assert_eq!(Cluster::decode(&self.cluster.encode()).unwrap(), self.cluster);
+                let delta = self.cluster.encode_delta(&base);
+                assert_eq!(base.apply_delta(&delta).unwrap(), self.cluster);
+                self.plan_count += 1;
+            }
+            self.finish_moves();
+        }
+    }
+
+    fn finish_moves(&mut self) {
+        while self.cluster.is_moving() {
+            let epoch = self.cluster.epoch();
+            let nodes = self.cluster.nodes().map(|it| Command::Adopted { node: it.id, epoch });
+            let mut reports: Vec<_> = nodes.collect();
+            for (tablet, state) in self.cluster.keyspace(ID).unwrap().tablets() {
+                let since = state.members().since;
+                let copied = |node| Command::Copied { keyspace: ID, tablet, node, since };
+                reports.extend(state.copying().map(copied));
+            }
+            reports.iter().for_each(|report| drop(self.cluster.apply(report)));
+        }
+    }
+}
+
+fn add_node(cluster: &mut Cluster, rack: char) {
+    let (datacenter, rack) = ("east".to_owned(), rack.to_string());
+    cluster.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
+}
+
+#[test]
+fn small_disk_is_relieved_and_takes_its_share_back_when_it_has_room() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 600], vec![10; 64]);
+    fixture.pass(600);
+    assert_eq!((fixture.used_mib()[3], fixture.plan_count), (300, 1));
+    assert_eq!(fixture.cluster.node(NodeId(4)).unwrap().weight, 100);
+    fixture.tablets_mib.fill(5);
+    fixture.pass(600);
+    assert_eq!((fixture.used_mib(), fixture.plan_count), (vec![240; 4], 2));
+    assert!(!fixture.cluster.is_limited(NodeId(4)));
+}
+
+#[test]
+fn node_that_joins_is_limited_before_it_copies() {
+    let mut fixture = Fixture::new("aaa", &[9000, 9000, 9000, 100], vec![10; 64]);
+    add_node(&mut fixture.cluster, 'a');
+    fixture.pass(10);
+    assert_eq!(fixture.used_mib()[3], 50);
+}
+
+#[test]
+fn disk_that_is_smaller_than_a_tablet_gets_none() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 100], vec![90; 8]);
+    fixture.pass(600);
+    assert_eq!((fixture.used_mib(), fixture.plan_count), (vec![720, 720, 720, 0], 1));
+}
+
+#[test]
+fn nothing_moves_if_no_other_node_may_take_it() {
+    for (racks, capacities_mib) in [
+        ("aaaa", [600, 600, 600, 600]),
+        // Each rack holds a full copy.
+        ("aabc", [9000, 9000, 9000, 700]),
+        ("abcc", [9000, 9000, 0, 400]),
+    ] {
+        let mut fixture = Fixture::new(racks, &capacities_mib, vec![10; 64]);
+        fixture.pass(600);
+        assert_eq!(fixture.plan_count, 0, "{racks}");
+    }
+}
+
+#[test]
+fn second_small_disk_is_not_filled_instead() {
+    let mut fixture = Fixture::new("aaaaa", &[9000, 9000, 9000, 650, 200], vec![10; 64]);
+    fixture.pass(600);
+    assert!(matches!(fixture.used_mib()[3..], [..=390, 100]), "{:?}", fixture.used_mib());
+}
+
+#[test]
+fn data_outside_of_replicas_counts_only_if_it_lasts() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 1000], vec![10; 64]);
+    fixture.pass(10);
+    fixture.garbage_mib = 300;
+    fixture.pass(120);
+    assert_eq!(fixture.plan_count, 0);
+    fixture.pass(600);
+    assert_eq!((fixture.used_mib()[3], fixture.plan_count), (500, 1));
+}
+
+#[test]
+fn limit_outlasts_a_split_and_yields_to_the_replication_factor() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 200], vec![20; 32]);
+    fixture.pass(10);
+    let count = Tablets::new(64).unwrap();
+    let split = FeatureCommand::SetTablets { id: ID, count, is_fixed: None };
+    fixture.cluster.apply_feature(&split).unwrap();
+    fixture.tablets_mib = vec![10; 64];
+    fixture.finish_moves();
+    assert_eq!(fixture.used_mib()[3], 100);
+    let drained = NodeSpec::new(NodeId(1), 0, "east", "a");
+    fixture.cluster.apply(&Command::ChangeNode(drained)).unwrap();
+    fixture.finish_moves();
+    assert_eq!(fixture.used_mib(), [0, 640, 640, 640]);
+}
+
+#[test]
+#[ignore = "ci"]
+fn moves_end_and_never_make_the_fullest_disk_fuller() {
+    let mut changed_count = 0;
+    for seed in 0..100 {
+        let mut random = Random::scrambled(seed);
+        let (node_count, rack_count) = (4 + random.below(5), 1 + random.below(4));
+        let racks: String =
+            (0..node_count).map(|_| char::from(b'a' + random.below(rack_count) as u8)).collect();
+        let capacities: Vec<u64> = (0..node_count).map(|_| 100 << random.below(5)).collect();
+        let tablet_count = 8 << random.below(3);
+        let sizes = (0..tablet_count).map(|_| 1 + random.below(600 / tablet_count)).collect();
+        let mut fixture = Fixture::new(&racks, &capacities, sizes);
+        let percent_max = |fixture: &Fixture| {
+            fixture.used_mib().iter().zip(&capacities).map(|it| 100 * it.0 / it.1).max().unwrap()
+        };
+        let before = percent_max(&fixture);
+        fixture.pass(300);
+        let plan_count = fixture.plan_count;
+        fixture.pass(100);
+        assert_eq!(fixture.plan_count, plan_count, "seed {seed}");
+        assert!(percent_max(&fixture) <= before, "seed {seed}");
+        changed_count += usize::from(plan_count > 0);
+    }
+    assert!(changed_count > 20, "{changed_count}");
+}
