@@ -400,6 +400,13 @@ fn make_room(status: &StatusResponse, id: u64) -> Remedy {
         node.trouble == DISK_FULL
             || load.is_some_and(|it| is_short_of_space(it.disk_used_bytes, it.disk_capacity_bytes))
     };
+    let is_drained = |node: &NodeStatus| node.id == id && node.weight == 0;
+    if status.nodes.iter().any(is_drained) && keyspaces_on(status, id).next().is_none() {
+        // Other files can leave a node too little space even for deletes.
+        let purpose =
+            format!("Node {id} is drained. If this lasts, free space on it, or remove it");
+        return remedy(purpose, format!("treering node remove {id}"));
+    }
     let others = status.nodes.iter().filter(|it| it.id != id && !it.is_down && it.weight > 0);
     let room_count = others.filter(|it| !is_short(it)).count();
     if room_count == 0 || keyspaces_on(status, id).any(|it| it.replicas as usize > room_count) {

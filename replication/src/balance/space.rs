@@ -280,12 +280,15 @@ impl Model<'_> {
     ) -> Option<SpacePlan> {
         let (from, to) = (100.0 * self.fill(before, node)?, 100.0 * self.fill(after, node)?);
         let limits = after.cluster.keyspaces().map(|(id, it)| (id, it.limits().clone()));
+        let state = match after.cluster.is_limited(node) {
+            true => {
+                format!("{predicate}: they will fill {to:.0}% of its disk instead of {from:.0}%")
+            }
+            false => "is no longer limited by its disk space".to_owned(),
+        };
         Some(SpacePlan {
             command: self.command(limits),
-            reason: format!(
-                "node {} {predicate}: they will fill {to:.0}% of its disk instead of {from:.0}%",
-                node.0
-            ),
+            reason: format!("node {} {state}", node.0),
         })
     }
 }

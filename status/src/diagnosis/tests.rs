@@ -204,3 +204,10 @@ fn advice_for_a_down_node_follows_its_maintenance_and_its_rebuild() {
     (status.nodes[1].down_s, status.nodes[1].rebuild) = (Some(1), Some(Default::default()));
     assert!(describe_absence(&status, &status.nodes[1]).unwrap().ends_with("has no leader"));
 }
+
+#[test]
+fn full_node_that_is_drained_is_not_drained_again() {
+    let mut status = cluster(4);
+    (status.nodes[3].trouble, status.nodes[3].weight) = (DISK_FULL.to_owned(), 0);
+    assert_eq!(commands(&diagnose(&status)[0])[0], "treering node remove 4");
+}

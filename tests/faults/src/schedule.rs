@@ -73,6 +73,7 @@ pub(crate) enum Change {
     Rebuild,
     SmallDisk,
     FullNode,
+    Neighbor,
 }
 
 /// A prediction of a command, on which the suite acts during the faults.
@@ -138,7 +139,7 @@ pub(crate) fn full_kinds(seed: u64) -> Kinds {
 /// Returns the kinds that take only seconds, and have no time limit that a busy machine could miss.
 pub(crate) fn quick_kinds() -> Kinds {
     use {Change::*, Statement::*};
-    let changes = [FileCorruption, Rebuild, SmallDisk, FullNode].map(name);
+    let changes = [FileCorruption, Rebuild, SmallDisk, FullNode, Neighbor].map(name);
     &round_kinds() - &changes.into_iter().chain([CanStop, Restore].map(name)).collect()
 }
 
@@ -203,7 +204,7 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
         let statements = spread(&[CanStop, CanStop, Restore, Restore], rounds.len(), random);
         rounds.iter_mut().zip(statements).for_each(|(round, it)| round.statement = it);
         rounds.insert(free.expect("2 rounds have no change"), alone(Rebuild));
-        for change in [SmallDisk, FullNode] {
+        for change in [SmallDisk, FullNode, Neighbor] {
             rounds.insert(random.below(rounds.len() as u64) as usize, alone(change));
         }
         return rounds;

@@ -216,7 +216,8 @@ impl AdminService {
         for (id, reported) in reported {
             let from_metadata = self.status_from_metadata(state, id);
             let is_down = reported.is_none() || down.contains(&id);
-            let is_voter = from_metadata.is_voter;
+            // The metadata of a node with a full or stalled disk is out of date.
+            let NodeStatus { is_voter, weight, datacenter, rack, .. } = from_metadata.clone();
             let outage = self.meta.observations().outages.get(&id).cloned();
             let has_started = excluded.contains(&id);
             let rebuild = (has_started || outage.is_some()).then(|| Rebuild {
@@ -230,6 +231,9 @@ impl AdminService {
             response.nodes.push(NodeStatus {
                 is_down,
                 is_voter,
+                weight,
+                datacenter,
+                rack,
                 down_s: outage.map(|outage| outage.duration.as_secs()),
                 is_in_maintenance: state.cluster.maintenance().contains(&id),
                 is_limited_by_space: state.cluster.is_limited(id),

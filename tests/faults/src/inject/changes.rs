@@ -19,7 +19,9 @@ pub(super) fn begin(injector: &mut Injector<'_>, change: Change) -> Result<(Chan
     let spare = injector.cluster.spare_machine();
     let index = match change {
         Change::Join => spare.ok_or("no machine is left for a new node")?,
-        Change::Rebuild | Change::SmallDisk | Change::FullNode => rebuild::choose_victim(injector)?,
+        Change::Rebuild | Change::SmallDisk | Change::FullNode | Change::Neighbor => {
+            rebuild::choose_victim(injector)?
+        }
         _ => members[0],
     };
     injector.cluster.note(format!("{change:?} of machine {index}"));
@@ -36,22 +38,26 @@ pub(super) fn begin(injector: &mut Injector<'_>, change: Change) -> Result<(Chan
         (Change::FileCorruption, _) => corruption::corrupt_any_file(injector, index)?,
         (Change::Rebuild, Some(node)) => rebuild::lose_node(injector, index, node)?,
         (Change::SmallDisk, _) => space::overflow(injector, index)?,
-        (Change::FullNode, _) => space::fill(injector, index)?,
+        (Change::FullNode, _) => space::fill_with_data(injector, index)?,
+        (Change::Neighbor, _) => space::fill_with_file(injector, index)?,
     }
     Ok((change, index))
 }
 
 /// Completes a change, and waits for full redundancy.
 pub(super) fn finish(injector: &mut Injector<'_>, change: Change, index: usize) -> Result<()> {
-    use Change::{Corruption, FileCorruption, FullNode, SmallDisk};
-    let is_counted = matches!(change, Corruption | FileCorruption | SmallDisk | FullNode);
+    use Change::{Corruption, FileCorruption, FullNode, Neighbor, SmallDisk};
+    let is_counted =
+        matches!(change, Corruption | FileCorruption | SmallDisk | FullNode | Neighbor);
     match change {
         Change::Drain => remove(injector, index)?,
         Change::Corruption | Change::FileCorruption => {
             corruption::await_healing(injector.cluster, index)?;
         }
         Change::Rebuild => rebuild::await_share(injector.cluster, index)?,
-        Change::SmallDisk | Change::FullNode => space::finish(injector.cluster, index)?,
+        Change::SmallDisk | Change::FullNode | Change::Neighbor => {
+            space::finish(injector.cluster, index)?
+        }
         Change::Join | Change::Replacement => {}
     }
     // This also verifies that the cluster consists of exactly the expected nodes.

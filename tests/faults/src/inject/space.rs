@@ -10,44 +10,59 @@ use std::time::Duration;
 use treering_client::proto::Level;
 
 const TABLET_COUNT: u32 = 16;
-const VALUE_BYTES: usize = 10 << 10;
+const VALUE_BYTES: usize = 32 << 10;
 /// It keeps the writes slower than the moves.
-const BATCH_PAUSE: Duration = Duration::from_millis(40);
-/// The free space of a small disk, and the data that its node would get with its weight.
-const ROOM_BYTES: u64 = 24 << 20;
-const OVERFLOW_BYTES: usize = 28 << 20;
-/// The data of a node whose disk is then filled by another file.
-const SHARE_BYTES: usize = 12 << 20;
+const BATCH_PAUSE: Duration = Duration::from_millis(100);
+/// The free space of a small disk. Its node would get more data than that with its weight.
+const ROOM_BYTES: usize = 20 << 20;
+/// The data of a node whose disk becomes full.
+const SHARE_BYTES: usize = 8 << 20;
 
 /// Writes more than fits on the victim's disk. Its replicas must leave before the disk is full.
 pub(super) fn overflow(injector: &mut Injector<'_>, victim: usize) -> Result<()> {
-    injector.cluster.machines[victim].shrink_disk(ROOM_BYTES)?;
+    injector.cluster.machines[victim].shrink_disk(ROOM_BYTES as u64)?;
     let log = LogTail::new(victim)?;
-    load(injector, victim, OVERFLOW_BYTES)?;
+    load(injector, victim, ROOM_BYTES + ROOM_BYTES / 8)?;
     if machines::reports_full_disk(&log) {
         injector.tally.violations.push(format!("Filled: the small disk of machine {victim}"));
     }
-    await_relief(injector, Change::SmallDisk, victim, false)
+    injector.count(Change::SmallDisk, true);
+    await_relief(injector, Change::SmallDisk, victim, &[])
 }
 
-/// Fills the victim's disk with another file, and does what `treering status` advises.
-pub(super) fn fill(injector: &mut Injector<'_>, victim: usize) -> Result<()> {
+/// Lets the victim fill its disk while balancing is suspended. The advised drain must free it.
+pub(super) fn fill_with_data(injector: &mut Injector<'_>, victim: usize) -> Result<()> {
+    let (other, log) = (other_member(injector.cluster, victim), LogTail::new(victim)?);
+    let stop = |cluster: &mut Cluster| cluster.command(other, "node stop-rebalancing").map(drop);
+    injector.cluster.wait("balancing to be suspended", stop)?;
+    injector.cluster.machines[victim].shrink_disk(SHARE_BYTES as u64)?;
+    load(injector, victim, SHARE_BYTES + SHARE_BYTES / 4)?;
+    injector.count(Change::FullNode, machines::reports_full_disk(&log));
+    await_relief(injector, Change::FullNode, victim, &["node drain"])?;
+    // A restart ends the suspension.
+    injector.cluster.machines[other].kill()?;
+    injector.cluster.machines[other].start()
+}
+
+/// Fills the victim's disk with another file, which also takes its reserve.
+pub(super) fn fill_with_file(injector: &mut Injector<'_>, victim: usize) -> Result<()> {
     load(injector, victim, SHARE_BYTES)?;
-    if machines::fill_disk(injector, victim)? {
-        injector.cluster.note("the disk is full");
-        return await_relief(injector, Change::FullNode, victim, true);
-    }
-    injector.count(Change::FullNode, false);
-    machines::free_disk(injector, victim)
+    let is_full = machines::fill_disk(injector, victim)?;
+    injector.count(Change::Neighbor, is_full);
+    await_relief(injector, Change::Neighbor, victim, &["node drain", "node remove"])
 }
 
-/// Drops the data, and gives the victim its weight back.
+/// Drops the data, and gives the victim its weight back unless it was removed.
 pub(super) fn finish(cluster: &mut Cluster, victim: usize) -> Result<()> {
     cluster.drop_keyspace(bulk::KEYSPACE)?;
-    let node = cluster.machines[victim].node.ok_or("the machine has no node")?;
+    let Some(node) = cluster.machines[victim].node else { return Ok(()) };
     cluster.wait("the weight to be restored", |cluster| {
         cluster.command(cluster.contact(), &format!("node set-weight {node} 100")).map(drop)
     })
+}
+
+fn other_member(cluster: &Cluster, victim: usize) -> usize {
+    cluster.members().into_iter().find(|it| *it != victim).unwrap_or(victim)
 }
 
 /// Writes a new keyspace, of which the victim's share is `share_bytes`.
@@ -72,23 +87,26 @@ fn load(injector: &mut Injector<'_>, victim: usize, share_bytes: usize) -> Resul
         })?;
         std::thread::sleep(BATCH_PAUSE);
     }
+    cluster.note("the data is written");
     Ok(())
 }
 
-/// Waits until the status shows no problem and no move, and then frees the victim's disk.
+/// Waits until the status shows no problem and no move, and then frees the victim's disk. It runs
+/// the advised commands that begin with one of `allowed`, and the advised restarts.
 fn await_relief(
     injector: &mut Injector<'_>,
     change: Change,
     victim: usize,
-    follows_remedies: bool,
+    allowed: &[&str],
 ) -> Result<()> {
     let (cluster, mut followed) = (&mut *injector.cluster, Vec::new());
-    let other = cluster.members().into_iter().find(|it| *it != victim).unwrap_or(victim);
-    let started_at = cluster.now();
+    let (other, started_at) = (other_member(cluster, victim), cluster.now());
     cluster.wait(&format!("the problems of {change:?} to end"), |cluster| {
         let (text, remedies) = cluster.advice(other)?;
-        for remedy in remedies.iter().filter(|_| follows_remedies) {
-            if !followed.contains(&remedy.command) && follow(cluster, other, victim, remedy)? {
+        for remedy in &remedies {
+            if !followed.contains(&remedy.command)
+                && follow(cluster, victim, remedy, allowed).map_err(|error| error.to_string())?
+            {
                 cluster.note(format!("followed the remedy `{}`", remedy.command));
                 followed.push(remedy.command.clone());
             }
@@ -97,28 +115,30 @@ fn await_relief(
         cluster.status_at_rest().map(drop)
     })?;
     let elapsed_s = (cluster.now() - started_at).as_secs_f64();
-    injector.tally.measurements.push(format!("recovery from {change:?}: {elapsed_s:.1} s"));
-    injector.count(change, true);
-    machines::free_disk(injector, victim)
+    let line = format!("recovery from {change:?}: {elapsed_s:.1} s, after {followed:?}");
+    injector.tally.measurements.push(line);
+    match cluster.machines[victim].is_installed() {
+        true => machines::free_disk(injector, victim),
+        false => Ok(()),
+    }
 }
 
-/// Runs a remedy that changes the cluster. Returns false for one that only shows something.
-fn follow(
-    cluster: &mut Cluster,
-    contact: usize,
-    victim: usize,
-    Remedy { purpose, command }: &Remedy,
-) -> std::result::Result<bool, String> {
-    if purpose.starts_with("Restart node") {
-        let machine = &mut cluster.machines[victim];
-        return machine
-            .kill()
-            .and_then(|_| machine.start())
-            .map(|()| true)
-            .map_err(|it| it.to_string());
+/// Runs a remedy for the victim, and returns false if it is not allowed.
+fn follow(cluster: &mut Cluster, victim: usize, remedy: &Remedy, allowed: &[&str]) -> Result<bool> {
+    let (other, machine) = (other_member(cluster, victim), &mut cluster.machines[victim]);
+    if remedy.purpose.starts_with("Restart node") {
+        machine.kill()?;
+        return machine.start().map(|()| true);
     }
-    match command.strip_prefix("treering ").filter(|it| it.starts_with("node drain")) {
-        Some(arguments) => cluster.command(contact, arguments).map(|_| true),
-        None => Ok(false),
+    let arguments = remedy.command.strip_prefix("treering ").unwrap_or_default();
+    if !allowed.iter().any(|it| arguments.starts_with(it)) {
+        return Ok(false);
     }
+    let is_removal = arguments.starts_with("node remove");
+    machine.is_leaving = is_removal;
+    cluster.command(other, arguments)?;
+    if is_removal {
+        cluster.machines[victim].destroy()?;
+    }
+    Ok(true)
 }
