@@ -400,11 +400,16 @@ fn make_room(status: &StatusResponse, id: u64) -> Remedy {
         node.trouble == DISK_FULL
             || load.is_some_and(|it| is_short_of_space(it.disk_used_bytes, it.disk_capacity_bytes))
     };
-    let is_drained = |node: &NodeStatus| node.id == id && node.weight == 0;
+    let is_drained = |node: &NodeStatus| {
+        node.id == id && node.weight == 0 && fold_gauge(node, HELD_RECORDS, u64::max) == 0
+    };
     if status.nodes.iter().any(is_drained) && keyspaces_on(status, id).next().is_none() {
         // Other files can leave a node too little space even for deletes.
-        let purpose =
+        let mut purpose =
             format!("Node {id} is drained. If this lasts, free space on it, or remove it");
+        if status.keyspaces.iter().any(|it| it.engine == "local") {
+            purpose += " (this discards its entries of local keyspaces)";
+        }
         return remedy(purpose, format!("treering node remove {id}"));
     }
     let others = status.nodes.iter().filter(|it| it.id != id && !it.is_down && it.weight > 0);

@@ -45,6 +45,13 @@ impl Keyspace {
     pub(crate) fn limits(&self) -> &ReplicaLimits {
         &self.limits
     }
+
+    /// Returns whether the target placement gives a node more replicas than its limit.
+    pub(crate) fn exceeds_limits(&self) -> bool {
+        self.limits.counts(self.goal.tablets().count()).into_iter().any(|(node, limit)| {
+            self.goal.lists().filter(|(_, list)| list.contains(&node)).count() > limit as usize
+        })
+    }
 }
 
 impl Cluster {

@@ -105,7 +105,7 @@ impl Archive {
                 };
                 if is_wrong {
                     return Err(format!(
-                        "the restore of {name} to {at_ms} is wrong about {}, which was written from \
+                        "the restore of {name} to {at_ms} is wrong about {}, written from \
                          {started_ms} to {acknowledged_ms:?}; the status is {keyspace:?}",
                         key.name
                     ));

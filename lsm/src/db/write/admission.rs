@@ -38,6 +38,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of flushes that a write may start while it waits, unless it is a small delete.
 const FLUSH_COUNT_MAX: u32 = 3;
 
+/// The most space that a marked batch with a range delete may take from the share of the deletes.
+const MARKED_RANGE_DELETE_BYTES_MAX: u64 = 32 << 10;
+
+fn acts_as_range_delete(class: WriteClass, bytes: u64) -> bool {
+    class == WriteClass::RangeDelete
+        || class == WriteClass::MarkedRangeDelete && bytes <= MARKED_RANGE_DELETE_BYTES_MAX
+}
+
 /// Counts a delete as waiting for space until it is dropped.
 struct WaitingDelete<'a>(&'a SpaceAccounts);
 
@@ -65,7 +73,7 @@ impl DbInner {
     fn check_impaired(&self, class: WriteClass) -> Result<()> {
         match class {
             WriteClass::Ordinary => self.check_writable(),
-            WriteClass::Marked => self.check_modifiable(),
+            WriteClass::Marked | WriteClass::MarkedRangeDelete => self.check_modifiable(),
             WriteClass::Delete | WriteClass::RangeDelete => {
                 self.space.has_new_garbage.store(true, Ordering::Relaxed);
                 self.check_loggable()
@@ -126,7 +134,7 @@ impl DbInner {
             }
             drop(commit);
             space = self.admit(needed_bytes, class)?;
-            if class == WriteClass::Marked {
+            if class.is_marked() {
                 self.record_marked_write(COPIES * bytes);
             }
             commit = self.commit.lock();
@@ -220,7 +228,7 @@ impl DbInner {
             commit = self.commit.lock();
             space = self.assess_space();
         }
-        if class == WriteClass::Marked {
+        if class.is_marked() {
             self.record_marked_write(bytes);
         }
         Ok(self.space.reserve_for_write(bytes))
@@ -247,6 +255,11 @@ impl DbInner {
             || match class {
                 WriteClass::Ordinary => false,
                 WriteClass::Marked => self.fits_marked_share(space, bytes),
+                WriteClass::MarkedRangeDelete => {
+                    self.fits_marked_share(space, bytes)
+                        || acts_as_range_delete(class, bytes)
+                            && self.fits_delete_share(space, bytes)
+                }
                 // `planted` is always false except in mutation-testing builds.
                 _ if planted(Bug::FullDiskRejectsDeletes) => false,
                 WriteClass::Delete | WriteClass::RangeDelete => {
@@ -289,7 +302,7 @@ impl DbInner {
                 if waiting_delete.is_some() && self.renew_delete_share(&space) {
                     continue;
                 }
-                if class == WriteClass::RangeDelete && self.take_overdraft(bytes) {
+                if acts_as_range_delete(class, bytes) && self.take_overdraft(bytes) {
                     return Ok(space);
                 }
                 if retries == 0 {

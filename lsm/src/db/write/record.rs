@@ -20,6 +20,8 @@ pub(crate) enum WriteClass {
     Ordinary,
     /// The caller has marked the write. Such writes may take 1/8 of the reserve.
     Marked,
+    /// A marked batch with a range delete. If it is small, it may also proceed as one.
+    MarkedRangeDelete,
     /// The write only deletes. It may proceed while at most 1/4 of the reserve is taken.
     Delete,
     /// A single range delete. It waits like other deletes. If nothing can be freed, such writes may
@@ -28,11 +30,17 @@ pub(crate) enum WriteClass {
 }
 
 impl WriteClass {
+    pub(super) fn is_marked(self) -> bool {
+        matches!(self, WriteClass::Marked | WriteClass::MarkedRangeDelete)
+    }
+
     /// Returns the part of a reserve of `reserve_bytes` that writes of this class share.
     pub(super) fn share_bytes(self, reserve_bytes: u64) -> u64 {
         match self {
             WriteClass::Ordinary => 0,
-            WriteClass::Marked => reserve_bytes / MARKED_SHARE_DIVISOR,
+            WriteClass::Marked | WriteClass::MarkedRangeDelete => {
+                reserve_bytes / MARKED_SHARE_DIVISOR
+            }
             WriteClass::Delete | WriteClass::RangeDelete => reserve_bytes / DELETE_SHARE_DIVISOR,
         }
     }

@@ -1,6 +1,6 @@
 use super::*;
 use crate::balance::TabletReport;
-use crate::base::ids::TabletId;
+use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
 use crate::cluster::{ClusterVersion, Command, RETRY_MS, Settings};
 use crate::placement::{NodeSpec, ReplicationFactor};
@@ -182,6 +182,74 @@ fn limit_outlasts_a_split_and_yields_to_the_replication_factor() {
     fixture.cluster.apply(&Command::ChangeNode(drained)).unwrap();
     fixture.finish_moves();
     assert_eq!(fixture.used_mib(), [0, 640, 640, 640]);
+}
+
+#[test]
+fn node_that_joins_a_nearly_full_cluster_gets_only_what_fits() {
+    let mut fixture = Fixture::new("aaa", &[750, 750, 750, 100], vec![10; 64]);
+    add_node(&mut fixture.cluster, 'a');
+    fixture.pass(10);
+    assert_eq!(fixture.used_mib()[3], 50);
+}
+
+#[test]
+fn drain_spreads_the_replicas_over_the_limited_nodes() {
+    let mut fixture = Fixture::new("aaaaa", &[9000, 9000, 9000, 700, 200], vec![10; 64]);
+    fixture.pass(100);
+    let drained = NodeSpec::new(NodeId(1), 0, "east", "a");
+    fixture.cluster.apply(&Command::ChangeNode(drained)).unwrap();
+    fixture.pass(100);
+    assert!(matches!(fixture.used_mib()[3..], [..=560, ..=160]), "{:?}", fixture.used_mib());
+}
+
+#[test]
+fn rack_without_room_does_not_keep_another_from_relief() {
+    let mut fixture = Fixture::new("aabcc", &[380, 330, 9000, 9000, 200], vec![10; 64]);
+    fixture.pass(100);
+    assert_eq!(fixture.used_mib()[4], 100);
+}
+
+#[test]
+fn limit_is_enforced_again_after_the_moves_were_stopped() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 10], vec![10; 64]);
+    let reports = fixture.cluster.nodes().map(|node| (node.id, fixture.report(node.id))).collect();
+    let plan = fixture.policy.plan(0, &fixture.cluster, &reports).unwrap();
+    fixture.cluster.apply_feature(&plan.command).unwrap();
+    fixture.cluster.apply(&Command::StopMoves).unwrap();
+    fixture.pass(10);
+    assert_eq!(fixture.used_mib()[3], 0);
+}
+
+#[test]
+fn slow_copy_does_not_count_twice() {
+    let mut fixture = Fixture::new("aaa", &[9000, 9000, 9000, 120], vec![50; 8]);
+    add_node(&mut fixture.cluster, 'a');
+    let plans = (0..60).filter(|step| {
+        let nodes = fixture.cluster.nodes();
+        let mut reports: BTreeMap<_, _> = nodes.map(|it| (it.id, fixture.report(it.id))).collect();
+        let (new, copied_bytes) = (reports.get_mut(&NodeId(4)).unwrap(), 45 * MIB * step.min(&1));
+        let mut tablets = fixture.cluster.keyspace(ID).unwrap().tablets();
+        let (id, _) = tablets.find(|(_, it)| it.copying().next().is_some()).unwrap();
+        new.tablets.insert((ID, id), TabletReport { disk_bytes: copied_bytes, ..<_>::default() });
+        new.disk_used_bytes = copied_bytes;
+        let plan = fixture.policy.plan(step * 10_000_000, &fixture.cluster, &reports);
+        plan.map(|it| fixture.cluster.apply_feature(&it.command).unwrap()).is_some()
+    });
+    assert_eq!(plans.count(), 1);
+}
+
+#[test]
+fn fast_growth_makes_replicas_leave_earlier() {
+    for (earlier_mib, expected) in [(480, (None, 480)), (350, (Some(URGENT_INTERVAL), 320))] {
+        let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 900], vec![10; 64]);
+        let intervals = [earlier_mib, 480].map(|used_mib| {
+            let (disk_used_bytes, disk_capacity_bytes) = (used_mib * MIB, 900 * MIB);
+            let load = NodeLoad { disk_used_bytes, disk_capacity_bytes, ..NodeLoad::default() };
+            fixture.policy.observe(0, &fixture.cluster, &[(NodeId(4), Some(load))].into())
+        });
+        fixture.pass(10);
+        assert_eq!((intervals[1], fixture.used_mib()[3]), expected);
+    }
 }
 
 #[test]

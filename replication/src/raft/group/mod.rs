@@ -473,6 +473,9 @@ impl Group {
             self.follow_placement(io);
         }
         self.split_if_stuck(io);
+        if matches!(self.role, Role::Absent(Some(_))) {
+            self.writer.omit_deleted();
+        }
         self.writer.tick(io);
         let recency = self.replica().map(Replica::recency).unwrap_or_default();
         self.survey.iter_mut().for_each(|survey| survey.tick(io, recency));

@@ -7,7 +7,7 @@
 use super::context::Io;
 use crate::protocol::WriteNumber;
 use crate::raft::consensus::{Position, RaftMessage};
-use crate::storage::{BulkLoad, Change, StoreError, StoreRequest};
+use crate::storage::{BulkLoad, Change, Span, StoreError, StoreRequest};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -57,7 +57,11 @@ impl Writer {
 
     /// Returns whether a change has yet to be written.
     pub(crate) fn is_busy(&self) -> bool {
-        self.is_writing || !self.queued.is_empty() || self.sync_needed > self.last_started
+        self.is_writing || self.has_next_write()
+    }
+
+    fn has_next_write(&self) -> bool {
+        !self.queued.is_empty() || self.sync_needed > self.last_started
     }
 
     /// Returns whether everything is written, and synced if it has to be.
@@ -194,6 +198,18 @@ impl Writer {
         io.sync(self.attempt_number, write);
     }
 
+    /// Joins a write that has failed for lack of space with the queued changes, and omits the puts
+    /// that a later range delete undoes. They would otherwise keep it from freeing any space.
+    pub(crate) fn omit_deleted(&mut self) {
+        if !self.has_failed_write() || self.error != Some(StoreError::NoSpace) {
+            return;
+        }
+        self.last_started += u64::from(self.has_next_write());
+        let changes = Arc::make_mut(&mut self.in_flight);
+        changes.append(&mut self.queued);
+        omit_deleted(changes);
+    }
+
     /// Repeats failed requests that are due.
     pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>) {
         let now_us = io.now_us();
@@ -206,5 +222,47 @@ impl Writer {
         if self.sync_retry_us.take_if(|due_us| *due_us <= now_us).is_some() {
             self.request_sync(io, self.sync_requested);
         }
+    }
+}
+
+fn omit_deleted(changes: &mut Vec<Change>) {
+    let mut later_spans = Vec::new();
+    changes.reverse();
+    changes.retain(|change| match change {
+        Change::Put(family, key, _) | Change::Delete(family, key) => {
+            !later_spans.iter().any(|it: &(_, Span)| it.0 == *family && it.1.contains(key))
+        }
+        Change::DeleteSpan(family, span) => {
+            later_spans.push((*family, span.clone()));
+            true
+        }
+        _ => true,
+    });
+    changes.reverse();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::KeyspaceId;
+    use crate::storage::ColumnFamily;
+
+    #[test]
+    fn failed_write_takes_over_the_range_delete_that_makes_it_obsolete() {
+        let records = ColumnFamily::Records(KeyspaceId(1));
+        let put = |family, key: &'static str| Change::Put(family, key.into(), "leaf".into());
+        let kept = [put(records, "elm"), put(ColumnFamily::System, "oak")];
+        let erasure = [Change::DeleteSpan(records, Span::prefix(b"o")), put(records, "olive")];
+        let mut writer = Writer {
+            in_flight: Arc::new([&[put(records, "oak")], &kept[..]].concat()),
+            queued: erasure.to_vec(),
+            is_writing: true,
+            error: Some(StoreError::NoSpace),
+            write_retry_us: Some(0),
+            last_started: 7,
+            ..Writer::default()
+        };
+        (0..2).for_each(|_| writer.omit_deleted());
+        assert_eq!((&*writer.in_flight, writer.last_started), (&[kept, erasure].concat(), 8));
     }
 }

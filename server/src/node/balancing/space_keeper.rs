@@ -3,8 +3,8 @@
 use super::reports::{self, PAUSED};
 use crate::node::monitoring::events::{Event, publish};
 use futures_util::StreamExt;
-use std::collections::BTreeSet;
-use std::sync::Weak;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::supervisor::{report_error, run_pure};
@@ -13,62 +13,65 @@ use treering_meta::Meta;
 use treering_replication::balance::{SpacePlan, SpacePolicy};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Cluster, Feature};
+use treering_replication::membership::NodeLoad;
 use treering_replication::node::Node;
 
 /// A node that joins starts to copy at once, so its disk must be examined soon.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a sample is the longest of these.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The least pause between two samples: for each node, and as a multiple of a sample's duration.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(100);
 const IDLE_FACTOR: u32 = 20;
-/// Applies after a stall of a peer, but not to the time that planning takes.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A fetch that takes longer has waited for a stalled peer, which costs nothing.
+const FETCH_COST_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until the driver is dropped.
 pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
-    let (mut policy, mut sample_due) = (SpacePolicy::default(), Duration::ZERO);
-    let mut reporting_count = 0;
+    let (mut policy, mut reporting_count) = (SpacePolicy::default(), 0);
+    let (mut sampled_at, mut pause) = (Duration::ZERO, Duration::ZERO);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let state = meta.state();
         if meta.leading_term().is_none() || !state.cluster.allows(Feature::SpaceLimits) {
             continue;
         }
-        let inspect = |node: &Node| nodes_to_ask(node, &state.cluster);
-        let Some((nodes, count)) = driver.upgrade().map(|it| it.inspect(inspect)) else { return };
-        let (start, mut pause_min) = (clock.elapsed(), PAUSE_PER_NODE * nodes.len() as u32);
+        let Some(loads) = driver.upgrade().map(|it| it.inspect(live_loads)) else { return };
+        let (start, count) = (clock.elapsed(), loads.values().flatten().count());
         let has_new_node = std::mem::replace(&mut reporting_count, count) < count;
-        if nodes.is_empty() || start < sample_due && !has_new_node {
+        let interval = policy.observe(clock.now().steady_us, &state.cluster, &loads);
+        if !interval.is_some_and(|it| has_new_node || start >= sampled_at + it.max(pause)) {
             continue;
         }
+        let nodes = loads.into_keys().collect();
         let reports: Vec<_> = reports::fetch(&meta, &state.cluster, nodes).collect().await;
+        let fetched_at = clock.elapsed();
+        let mut cost = (fetched_at - start).min(FETCH_COST_MAX);
         if reports.iter().all(|it| it.obstacle != Some(PAUSED)) {
             let reports = reports.into_iter().map(|it| (it.node, it.load.report)).collect();
-            let (now_us, planned_from) = (clock.now().steady_us, clock.elapsed());
-            let planning =
-                run_pure(move || (policy.plan(now_us, &state.cluster, &reports), policy));
+            let (now_us, base) = (clock.now().steady_us, Arc::clone(&state));
+            let planning = run_pure(move || (policy.plan(now_us, &base.cluster, &reports), policy));
             let plan;
             (plan, policy) = planning.await.unwrap_or_default();
-            pause_min = pause_min.max((clock.elapsed() - planned_from) * IDLE_FACTOR);
-            if let Some(plan) = plan {
+            cost += clock.elapsed() - fetched_at;
+            // A stale plan could resume the moves that an operator has just stopped.
+            if let Some(plan) =
+                plan.filter(|_| has_same_goals(&meta.state().cluster, &state.cluster))
+            {
                 commit(&meta, clock, plan).await;
             }
         }
-        let pause = ((clock.elapsed() - start) * IDLE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
-        sample_due = clock.elapsed() + pause.max(pause_min);
+        (sampled_at, pause) =
+            (clock.elapsed(), (cost * IDLE_FACTOR).max(PAUSE_PER_NODE * count as u32));
     }
 }
 
-/// Returns the live nodes if their reports are needed, and how many have gossiped their load.
-fn nodes_to_ask(node: &Node, cluster: &Cluster) -> (Vec<NodeId>, usize) {
+fn live_loads(node: &Node) -> BTreeMap<NodeId, Option<NodeLoad>> {
     let down: BTreeSet<_> = node.down().collect();
-    let mut live: Vec<_> =
-        cluster.nodes().map(|it| it.id).filter(|it| !down.contains(it)).collect();
-    let loads: Vec<_> = live.iter().map(|id| node.load(*id)).collect();
-    if !SpacePolicy::needs_reports(cluster, &loads) {
-        live.clear();
-    }
-    (live, loads.iter().flatten().count())
+    let live = node.cluster().nodes().map(|it| it.id).filter(|it| !down.contains(it));
+    live.map(|id| (id, node.load(id))).collect()
+}
+
+fn has_same_goals(one: &Cluster, other: &Cluster) -> bool {
+    one.keyspaces().map(|it| it.1.goal()).eq(other.keyspaces().map(|it| it.1.goal()))
 }
 
 async fn commit(meta: &Meta, clock: Clock, SpacePlan { command, reason, .. }: SpacePlan) {

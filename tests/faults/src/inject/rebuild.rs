@@ -20,14 +20,14 @@ struct Countdown {
 
 impl Countdown {
     fn observe(&mut self, now: Duration, leader: u64, node: &NodeStatus) {
-        let starts_in_s = node.rebuild.as_ref().and_then(|rebuild| rebuild.starts_in_s);
         // A new leader may start the delay again.
-        self.due.take_if(|_| std::mem::replace(&mut self.leader, leader) != leader);
-        if let Some(seconds) = starts_in_s {
-            let shown = now + Duration::from_secs(seconds);
-            let due = *self.due.insert(self.due.map_or(shown, |it| it.min(shown)));
-            (self.leader, self.lateness) = (leader, self.lateness.max(now.saturating_sub(due)));
+        if std::mem::replace(&mut self.leader, leader) != leader {
+            self.due = None;
         }
+        let Some(rebuild) = node.rebuild.as_ref().filter(|it| !it.has_started) else { return };
+        let shown = rebuild.starts_in_s.map(|seconds| now + Duration::from_secs(seconds));
+        self.due = self.due.into_iter().chain(shown).min();
+        self.lateness = self.lateness.max(now.saturating_sub(self.due.unwrap_or(now)));
     }
 }
 

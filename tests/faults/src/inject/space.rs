@@ -7,7 +7,7 @@ use crate::operator::Remedy;
 use crate::schedule::Change;
 use crate::system::Result;
 use std::time::Duration;
-use treering_client::proto::Level;
+use treering_client::proto::{Level, Segment};
 
 const TABLET_COUNT: u32 = 16;
 const VALUE_BYTES: usize = 32 << 10;
@@ -23,11 +23,16 @@ pub(super) fn overflow(injector: &mut Injector<'_>, victim: usize) -> Result<()>
     injector.cluster.machines[victim].shrink_disk(ROOM_BYTES as u64)?;
     let log = LogTail::new(victim)?;
     load(injector, victim, ROOM_BYTES + ROOM_BYTES / 8)?;
-    if machines::reports_full_disk(&log) {
+    let node = injector.cluster.machines[victim].node;
+    let nodes = injector.cluster.status(victim).unwrap_or_default().nodes;
+    let is_limited = nodes.iter().any(|it| Some(it.id) == node && it.is_limited_by_space);
+    await_relief(injector, Change::SmallDisk, victim, &[])?;
+    let was_full = machines::reports_full_disk(&log);
+    if was_full {
         injector.tally.violations.push(format!("Filled: the small disk of machine {victim}"));
     }
-    injector.count(Change::SmallDisk, true);
-    await_relief(injector, Change::SmallDisk, victim, &[])
+    injector.count(Change::SmallDisk, is_limited || was_full);
+    Ok(())
 }
 
 /// Lets the victim fill its disk while balancing is suspended. The advised drain must free it.
@@ -91,15 +96,16 @@ fn load(injector: &mut Injector<'_>, victim: usize, share_bytes: usize) -> Resul
     Ok(())
 }
 
-/// Waits until the status shows no problem and no move, and then frees the victim's disk. It runs
-/// the advised commands that begin with one of `allowed`, and the advised restarts.
+/// Waits until the status shows no problem and all replicas accept writes, and then frees the
+/// victim's disk. It runs the advised restarts, and the commands that begin with one of `allowed`.
 fn await_relief(
     injector: &mut Injector<'_>,
     change: Change,
     victim: usize,
     allowed: &[&str],
 ) -> Result<()> {
-    let (cluster, mut followed) = (&mut *injector.cluster, Vec::new());
+    let (cluster, random, mut followed) =
+        (&mut *injector.cluster, &mut injector.random, Vec::new());
     let (other, started_at) = (other_member(cluster, victim), cluster.now());
     cluster.wait(&format!("the problems of {change:?} to end"), |cluster| {
         let (text, remedies) = cluster.advice(other)?;
@@ -112,7 +118,14 @@ fn await_relief(
             }
         }
         require(remedies.is_empty(), format!("after {followed:?}, the status is\n{text}"))?;
-        cluster.status_at_rest().map(drop)
+        let status = cluster.status_at_rest()?;
+        // This does not rely on the status. A Raft write cannot wait for all replicas.
+        let is_raft =
+            status.keyspaces.iter().any(|it| it.name == bulk::KEYSPACE && it.engine == "raft");
+        let level = if is_raft { Level::Quorum } else { Level::All };
+        cluster.call(other, async |it| bulk::put_batch(it, VALUE_BYTES, level, random).await)?;
+        let mut tablets = (0..TABLET_COUNT).map(|index| Segment { index, count: TABLET_COUNT });
+        tablets.try_for_each(|it| cluster.scan(other, bulk::KEYSPACE, it, Level::All).map(drop))
     })?;
     let elapsed_s = (cluster.now() - started_at).as_secs_f64();
     let line = format!("recovery from {change:?}: {elapsed_s:.1} s, after {followed:?}");
