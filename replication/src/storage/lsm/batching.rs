@@ -167,7 +167,9 @@ fn write_together<'a>(
 fn retry_on_reserve(store: &LsmStore, request: &StoreRequest, error: StoreError) -> StoreResult {
     let changes = changes_of(request);
     match error == StoreError::NoSpace && changes.contains(&Change::AllowReserve) {
-        true => store.write(changes, false).map_err(store_error),
+        true => {
+            store.refusals.attempt(changes, || store.write(changes, false).map_err(store_error))
+        }
         false => Err(error),
     }
 }

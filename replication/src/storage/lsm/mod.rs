@@ -7,6 +7,7 @@ mod bulk_loads;
 mod families;
 mod options;
 mod page;
+mod refusals;
 
 pub use options::{open_without_blobs, record_options};
 
@@ -19,6 +20,7 @@ use crate::base::token::Tablets;
 use bulk_loads::Loads;
 use bytes::Bytes;
 use families::{Families, span_bounds};
+use refusals::Refusals;
 use smallvec::smallvec;
 use std::future::Future;
 use std::pin::Pin;
@@ -55,6 +57,7 @@ pub struct LsmStore {
     /// The number of writes that have deleted a span of records.
     span_delete_count: AtomicU64,
     no_space_count: AtomicU64,
+    refusals: Refusals,
 }
 
 /// The state of a request started with [`LsmStore::start`].
@@ -84,7 +87,8 @@ impl LsmStore {
         let [first_incarnation, span_delete_count, no_space_count] = [0; 3].map(AtomicU64::new);
         let families = Arc::new(Families::new(db, options));
         let loads = Arc::new(Loads::new(Arc::clone(&families)));
-        LsmStore { families, loads, first_incarnation, span_delete_count, no_space_count }
+        let refusals = Refusals::default();
+        LsmStore { families, loads, first_incarnation, span_delete_count, no_space_count, refusals }
     }
 
     /// Returns the underlying database.

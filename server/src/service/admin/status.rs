@@ -58,7 +58,10 @@ impl AdminService {
         };
         if self.meta.is_stalled() {
             // All further figures could wait for the disk.
-            return NodeStatus { trouble: STALLED.to_owned(), ..basics };
+            let is_disk_full = self.meta.observations().is_disk_full;
+            let trouble =
+                if is_disk_full { StorageFault::DiskFull.to_string() } else { STALLED.to_owned() };
+            return NodeStatus { trouble, ..basics };
         }
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());

@@ -144,7 +144,8 @@ fn follow(cluster: &mut Cluster, victim: usize, remedy: &Remedy, allowed: &[&str
         return machine.start().map(|()| true);
     }
     let arguments = remedy.command.strip_prefix("treering ").unwrap_or_default();
-    if !allowed.iter().any(|it| arguments.starts_with(it)) {
+    // The advice for a node that is lost for good does not apply.
+    if !allowed.iter().any(|it| arguments.starts_with(it)) || arguments.contains("--dead") {
         return Ok(false);
     }
     let is_removal = arguments.starts_with("node remove");
