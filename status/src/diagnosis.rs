@@ -415,7 +415,8 @@ fn make_room(status: &StatusResponse, id: u64) -> Remedy {
     let others = status.nodes.iter().filter(|it| it.id != id && !it.is_down && it.weight > 0);
     let room_count = others.filter(|it| !is_short(it)).count();
     if room_count == 0 || keyspaces_on(status, id).any(|it| it.replicas as usize > room_count) {
-        let purpose = "Too few other nodes have room for its data, so free space, or add a node";
+        let purpose =
+            "Too few other nodes can take its replicas. If this lasts, free space or add a node";
         return remedy(purpose, format!("treering serve --join {}", seed(status)));
     }
     let purpose = format!("Free space on node {id}, or move its data to the other nodes");

@@ -75,7 +75,7 @@ impl Damage {
             Some(format!(", so keyspace {name:?} has a hole from {}", format_time(first_ms)))
         });
         Some(first.kind.with_message(format!(
-            "{first}{}; `treering restore --verify` lists all {count} bad files",
+            "{first}{}; `treering restore TARGET --verify` lists the bad files ({count})",
             lost.unwrap_or_default()
         )))
     }

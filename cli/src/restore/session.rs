@@ -108,13 +108,16 @@ impl Session<'_> {
     ) -> Result<Job> {
         let (name, mut losses) = (self.arguments.keyspace.as_deref(), Vec::new());
         loop {
-            let error = match self.begin(&mut input, at_ms, factor.as_ref(), losses).await {
+            let mut error = match self.begin(&mut input, at_ms, factor.as_ref(), losses).await {
                 Err(error) if error.is_bad_file => error,
                 result => return result,
             };
             let Input::Archive(archive) = &input else { return Err(error) };
             at_ms = archive.last_intact_ms(name, at_ms, &error).await;
-            let Some(time) = at_ms.map(format_time) else { return Err(error) };
+            let Some(time) = at_ms.map(format_time) else {
+                error.message += ", and no earlier time is intact; see `treering archive status`";
+                return Err(error);
+            };
             let extent = if name.is_some() { "" } else { " in all keyspaces (see --keyspace)" };
             losses = vec![format!(
                 "{}, so the restore must return to the last intact time {time}{extent}",

@@ -59,7 +59,8 @@ checked consistency, availability and healing.
 const TARGETS_HEADER: &str = "
 ## Fuzz targets
 
-Each target ran under libFuzzer with AddressSanitizer.
+Each target ran under libFuzzer with AddressSanitizer. Those of the DynamoDB API, which has no
+unsafe code, ran without it.
 
 | Target | Executions | Failures | Time | Commit |
 | --- | --- | --- | --- | --- |

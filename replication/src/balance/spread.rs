@@ -73,8 +73,13 @@ pub(super) fn levels(
     }
     let weight = |node| replica_counts.get(&node).copied().unwrap_or(0.0);
     let mut totals: BTreeMap<&str, (f64, f64, f64)> = BTreeMap::new();
+    // The space of such a node decides how much data it has.
+    let is_exempt = |node| resource == Resource::Data && cluster.is_limited(node);
     for node in nodes() {
         let (total, total_weight, largest) = totals.entry(&node.datacenter).or_default();
+        if is_exempt(node.id) {
+            continue;
+        }
         let (amount, _) = measure(node.id);
         *total += amount;
         *total_weight += weight(node.id);
@@ -83,7 +88,11 @@ pub(super) fn levels(
     let levels = nodes().map(|node| {
         let (total, total_weight, largest) = totals[&node.datacenter[..]];
         let (amount, capacity_bytes) = measure(node.id);
-        let share = total * weight(node.id) / total_weight.max(1.0);
+        let share = if is_exempt(node.id) {
+            amount
+        } else {
+            total * weight(node.id) / total_weight.max(1.0)
+        };
         let tolerance_min = match (resource, capacity_bytes / 100) {
             (Resource::Requests, _) if largest < BUSY_PER_S => 2.0 * BUSY_PER_S,
             (Resource::Requests, _) => TOLERANCE_MIN_PER_S,

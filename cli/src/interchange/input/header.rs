@@ -134,8 +134,8 @@ impl Header {
             Layout::Table => (format!("column {key}"), "check --key-column and --delimiter"),
             Layout::Entries => (
                 format!("columns {key} and {value}"),
-                "to store each row of a table as a JSON object, name its key with --key-column. \
-                 Otherwise check --value-column and --delimiter",
+                "to store each row of a table as a JSON object, pass --table and name its key with \
+                 --key-column. Otherwise check --value-column and --delimiter",
             ),
         };
         let message = format!(

@@ -98,7 +98,7 @@ impl WriteBatch {
     ///
     /// Marked batches share 1/8 of the reserve, and each needs room for 3 times its size. A batch
     /// that does not fit fails with [`Error::NoSpace`]. A batch that only deletes needs no mark.
-    /// A marked batch of a few KiB that has a range delete may also use the space of range deletes.
+    /// A marked batch of a few KiB that has mostly range deletes may also use their space.
     ///
     /// # Examples
     ///

@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of flushes that a write may start while it waits, unless it is a small delete.
 const FLUSH_COUNT_MAX: u32 = 3;
 
-/// The most space that a marked batch with a range delete may take from the share of the deletes.
+/// The most space that a marked batch of range deletes may take from the share of the deletes.
 const MARKED_RANGE_DELETE_BYTES_MAX: u64 = 32 << 10;
 
 fn acts_as_range_delete(class: WriteClass, bytes: u64) -> bool {
@@ -134,7 +134,11 @@ impl DbInner {
             }
             drop(commit);
             space = self.admit(needed_bytes, class)?;
-            if class.is_marked() {
+            let is_delete = class == WriteClass::MarkedRangeDelete
+                && !self.fits_marked_share(&space, needed_bytes);
+            if is_delete {
+                self.space.has_new_garbage.store(true, Ordering::Relaxed);
+            } else if class.is_marked() {
                 self.record_marked_write(COPIES * bytes);
             }
             commit = self.commit.lock();
@@ -147,7 +151,8 @@ impl DbInner {
         }
         let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);
         // The earlier flushes may be waiting for the space that this range delete frees.
-        let may_unblock_flush = class == WriteClass::RangeDelete && self.health.is_disk_full();
+        let may_unblock_flush =
+            acts_as_range_delete(class, COPIES * bytes) && self.health.is_disk_full();
         if commit.active.used_bytes() as u64 >= flush_bytes && !may_unblock_flush {
             let _reservation = self.reserve_while_stalled(bytes);
             commit = self.freeze_when_possible(commit, flush_bytes)?;

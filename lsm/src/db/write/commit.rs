@@ -39,7 +39,7 @@ const RANGE_DELETE_BYTES: usize = 4 << 10;
 #[inline]
 pub(super) fn batch_class(summary: &BatchSummary, count: u32, class: WriteClass) -> WriteClass {
     match summary.has_puts || summary.has_merges {
-        true if class == WriteClass::Marked && (summary.entry_count as u64) < count.into() => {
+        true if class == WriteClass::Marked && 2 * (summary.entry_count as u64) < count.into() => {
             WriteClass::MarkedRangeDelete
         }
         true => class,

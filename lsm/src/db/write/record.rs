@@ -20,7 +20,7 @@ pub(crate) enum WriteClass {
     Ordinary,
     /// The caller has marked the write. Such writes may take 1/8 of the reserve.
     Marked,
-    /// A marked batch with a range delete. If it is small, it may also proceed as one.
+    /// A marked batch that has mostly range deletes. If it is small, it may also proceed as one.
     MarkedRangeDelete,
     /// The write only deletes. It may proceed while at most 1/4 of the reserve is taken.
     Delete,

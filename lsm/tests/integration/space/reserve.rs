@@ -208,22 +208,23 @@ fn marked_batches_keep_their_share_after_deletes_have_taken_theirs() {
 }
 
 #[test]
-fn small_marked_batch_with_a_range_delete_outlasts_the_marked_share() {
+fn small_marked_batch_of_range_deletes_outlasts_the_marked_share() {
     let fixture = open_on_disk_of(16 * MIB, &Options::default());
     let keyspace = fixture.db.default_keyspace();
     fill_up(keyspace, 500);
-    let write = |number, value_bytes, deletes: bool| {
+    let write = |number, value_bytes, delete_count| {
         let mut batch = WriteBatch::new();
-        if deletes {
+        for _ in 0..delete_count {
             batch.delete_range(keyspace, &b""[..]..&[0xff; 9][..]).unwrap();
         }
         batch.put(keyspace, &key(number), &value(number, value_bytes)).unwrap();
         batch.allow_reserve();
         fixture.db.write(&batch, &WriteOptions::default())
     };
-    assert!((0..MIB).any(|number| write(number, 100, false).is_err()));
-    write(0, 50_000, true).unwrap_err();
-    write(0, 200, true).unwrap();
+    assert!((0..MIB).any(|number| write(number, 100, 0).is_err()));
+    write(0, 50_000, 2).unwrap_err();
+    write(0, 200, 1).unwrap_err();
+    write(0, 200, 2).unwrap();
     assert_accepts_writes(&fixture);
     assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
 }

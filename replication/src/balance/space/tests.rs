@@ -122,6 +122,18 @@ fn small_disk_is_relieved_and_takes_its_share_back_when_it_has_room() {
 }
 
 #[test]
+fn limited_node_does_not_count_as_unbalanced() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 200], vec![10; 64]);
+    fixture.pass(10);
+    // The node has its full share of the replicas of an empty keyspace.
+    let settings = fixture.cluster.keyspace(ID).unwrap().settings().clone();
+    let empty = Command::CreateKeyspace(Settings { name: "elm".to_owned(), ..settings });
+    fixture.cluster.apply(&empty).unwrap();
+    let reports = fixture.cluster.nodes().map(|node| (node.id, fixture.report(node.id))).collect();
+    assert_eq!(crate::balance::plan(&fixture.cluster, &reports), None);
+}
+
+#[test]
 fn node_that_joins_is_limited_before_it_copies() {
     let mut fixture = Fixture::new("aaa", &[9000, 9000, 9000, 100], vec![10; 64]);
     add_node(&mut fixture.cluster, 'a');
@@ -228,8 +240,8 @@ fn slow_copy_does_not_count_twice() {
         let nodes = fixture.cluster.nodes();
         let mut reports: BTreeMap<_, _> = nodes.map(|it| (it.id, fixture.report(it.id))).collect();
         let (new, copied_bytes) = (reports.get_mut(&NodeId(4)).unwrap(), 45 * MIB * step.min(&1));
-        let mut tablets = fixture.cluster.keyspace(ID).unwrap().tablets();
-        let (id, _) = tablets.find(|(_, it)| it.copying().next().is_some()).unwrap();
+        let keyspace = fixture.cluster.keyspace(ID).unwrap();
+        let (id, _) = keyspace.tablets().find(|(_, it)| it.copying().next().is_some()).unwrap();
         new.tablets.insert((ID, id), TabletReport { disk_bytes: copied_bytes, ..<_>::default() });
         new.disk_used_bytes = copied_bytes;
         let plan = fixture.policy.plan(step * 10_000_000, &fixture.cluster, &reports);

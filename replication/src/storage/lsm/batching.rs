@@ -167,9 +167,7 @@ fn write_together<'a>(
 fn retry_on_reserve(store: &LsmStore, request: &StoreRequest, error: StoreError) -> StoreResult {
     let changes = changes_of(request);
     match error == StoreError::NoSpace && changes.contains(&Change::AllowReserve) {
-        true => {
-            store.refusals.attempt(changes, || store.write(changes, false).map_err(store_error))
-        }
+        true => store.write_on_reserve(changes),
         false => Err(error),
     }
 }

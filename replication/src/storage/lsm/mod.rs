@@ -157,6 +157,12 @@ impl LsmStore {
         if self.span_delete_count() > 0 { self.db().flush() } else { Ok(()) }
     }
 
+    /// Writes `changes`, which may use the reserve, without a sync.
+    fn write_on_reserve(&self, changes: &[Change]) -> StoreResult {
+        let is_full = || !self.db().health().accepts_writes();
+        self.refusals.attempt(changes, is_full, || self.write(changes, false).map_err(store_error))
+    }
+
     /// Stores the first incarnation number of the process, durably. Returns `None` if `changes` are
     /// anything else.
     fn write_first_incarnation(&self, changes: &[Change]) -> Option<Result<StoreResponse, Error>> {
@@ -250,6 +256,11 @@ impl LsmStore {
                 )))
             }
             _ if is_sync(request) => Ok(Progress::Unsynced),
+            StoreRequest::Write { changes, is_synced: false }
+                if changes.last() == Some(&Change::AllowReserve) =>
+            {
+                Ok(Progress::Done(self.write_on_reserve(changes)))
+            }
             StoreRequest::Write { changes, is_synced } => match self.write(changes, false) {
                 Ok(_) if *is_synced => Ok(Progress::Unsynced),
                 result => result.map(|to_response| Progress::Done(Ok(to_response))),

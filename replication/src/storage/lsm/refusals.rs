@@ -16,30 +16,35 @@ struct Refusal {
     skips_left: u32,
 }
 
-/// The last refusal of a write without a range delete, and of one with it, which has more room.
 #[derive(Debug, Default)]
-pub(super) struct Refusals(Mutex<[Refusal; 2]>);
+pub(super) struct Refusals(Mutex<Refusal>);
 
 impl Refusals {
-    /// Calls `write`, unless a write of up to twice that size has just been refused.
+    /// Calls `write`, unless a write of at most that size has just been refused and the disk
+    /// `is_full`. Writes that mostly delete have more room, and are always attempted.
     pub(super) fn attempt(
         &self,
         changes: &[Change],
+        is_full: impl FnOnce() -> bool,
         write: impl FnOnce() -> StoreResult,
     ) -> StoreResult {
+        let count = |matches: fn(&&Change) -> bool| changes.iter().filter(matches).count();
+        let put_count = count(|it| matches!(it, Change::Put(..) | Change::Add(..)));
+        if put_count == 0 || put_count < count(|it| matches!(it, Change::DeleteSpan(..))) {
+            return write();
+        }
         let bytes: usize = changes.iter().filter_map(change_bytes).sum();
-        let kind = usize::from(changes.iter().any(|it| matches!(it, Change::DeleteSpan(..))));
         let lock = || self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        {
-            let last = &mut lock()[kind];
-            if last.skips_left > 0 && 2 * bytes >= last.bytes {
-                last.skips_left -= 1;
-                return Err(StoreError::NoSpace);
-            }
+        let mut last = lock();
+        let is_skipped = last.skips_left > 0 && bytes >= last.bytes;
+        last.skips_left -= u32::from(is_skipped);
+        drop(last);
+        if is_skipped && is_full() {
+            return Err(StoreError::NoSpace);
         }
         let result = write();
         if result == Err(StoreError::NoSpace) {
-            lock()[kind] = Refusal { bytes, skips_left: SKIP_COUNT };
+            *lock() = Refusal { bytes, skips_left: SKIP_COUNT };
         }
         result
     }
@@ -54,20 +59,22 @@ mod tests {
     #[test]
     fn refusal_decides_a_limited_number_of_similar_writes() {
         let refusals = Refusals::default();
-        let reaches_engine = |changes: &[Change]| {
+        let reaches_engine = |changes: &[Change], is_full| {
             let mut is_called = false;
-            let result = refusals.attempt(changes, || {
+            let write = || {
                 is_called = true;
                 Err(StoreError::NoSpace)
-            });
-            assert_eq!(result, Err(StoreError::NoSpace));
+            };
+            assert_eq!(refusals.attempt(changes, || is_full, write), Err(StoreError::NoSpace));
             is_called
         };
         let put = |bytes| Change::Put(System, "oak".into(), vec![1; bytes].into());
-        let calls = (0..2 * (SKIP_COUNT + 1)).filter(|_| reaches_engine(&[put(1000)]));
-        assert_eq!(calls.count(), 2);
-        assert!(reaches_engine(&[put(1000)]) && !reaches_engine(&[put(600)]));
-        assert!(reaches_engine(&[put(1000), Change::DeleteSpan(System, Span::prefix(b"o"))]));
-        assert!(reaches_engine(&[put(10)]));
+        let calls = (0..=2 * (SKIP_COUNT + 1)).filter(|_| reaches_engine(&[put(100)], true));
+        assert_eq!(calls.count(), 3);
+        let span = || Change::DeleteSpan(System, Span::prefix(b"o"));
+        assert!(!reaches_engine(&[put(200), span()], true));
+        assert!(reaches_engine(&[put(200), span(), span()], true));
+        assert!(reaches_engine(&[Change::Delete(System, vec![1; 200].into())], true));
+        assert!(reaches_engine(&[put(200)], false) && reaches_engine(&[put(10)], true));
     }
 }

@@ -54,6 +54,7 @@ impl AdminService {
             certificate_left_s: self.meta.certificate_left_s(),
             is_starting,
             is_auto_split_off,
+            balancing_paused_s: self.driver.balancing_pause().as_secs(),
             ..self.status_from_metadata(&state, self.node)
         };
         if self.meta.is_stalled() {
@@ -111,7 +112,6 @@ impl AdminService {
             trouble: fault.unwrap_or_default(),
             corrupt_ranges: Some(corrupt.iter().map(|(_, count)| count).sum()),
             gauges: gauges.collect(),
-            balancing_paused_s: self.driver.balancing_pause().as_secs(),
             load: local_load(&self.driver, &state.cluster, with_tablet_loads, tablet_sizes),
             ..basics
         }
