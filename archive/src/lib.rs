@@ -33,5 +33,6 @@ pub use coordinator::coordinate;
 pub use format::definition::{Definition, Retention};
 pub use format::envelope::Key;
 pub use format::file::MARKER;
-pub use format::windows::{KeyspaceReport, Window};
+pub use format::window::Window;
+pub use format::windows::KeyspaceReport;
 pub use worker::Worker;

@@ -9,7 +9,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::format_time;
 use crate::format::catalog::{Base, Catalog, Keyspace};
 use crate::format::file::{FILES, File};
-use crate::format::windows::Window;
+use crate::format::window::Window;
 use crate::repository::Repository;
 use crate::repository::damage::lost_periods;
 use crate::repository::inventory::Inventory;

@@ -3,7 +3,7 @@
 use super::definition::Definition;
 use super::file::Tree;
 use super::shift::Shift;
-use super::windows::Window;
+use super::window::Window;
 use crate::base::time::{SETBACK_MS_MAX, version_of};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

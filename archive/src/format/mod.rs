@@ -15,4 +15,5 @@ pub(crate) mod file;
 pub(crate) mod shift;
 pub(crate) mod slice;
 pub(crate) mod summary;
+pub(crate) mod window;
 pub(crate) mod windows;

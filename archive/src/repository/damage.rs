@@ -6,7 +6,7 @@ use super::tree;
 use crate::base::error::Result;
 use crate::format::catalog::Chain;
 use crate::format::file::{File, Node};
-use crate::format::windows::Window;
+use crate::format::window::Window;
 
 pub(crate) type IsBad<'a> = &'a (dyn Fn(&File) -> bool + Sync);
 

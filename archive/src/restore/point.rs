@@ -12,7 +12,7 @@ use crate::format::definition::Definition;
 use crate::format::file::File;
 use crate::format::slice::Slice;
 use crate::format::summary::{Summary, fingerprint};
-use crate::format::windows::Window;
+use crate::format::window::Window;
 use crate::repository::{READ_DEPTH, Repository, tree};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
