@@ -1,10 +1,10 @@
 //! What clients see of a node that was paused, and the limits on the resets of a connection.
 
 use super::formation::start_nodes;
-use super::node::NodeProcess;
+use super::node::{NodeProcess, free_address, run};
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -53,6 +53,31 @@ fn node_without_a_majority_never_reports_a_keyspace_as_absent() {
     others.iter().for_each(|node| node.signal(libc::SIGSTOP));
     assert_eq!(code("forest"), Code::Unavailable);
     others.iter().for_each(|node| node.signal(libc::SIGCONT));
+}
+
+#[test]
+#[ignore = "ci"]
+fn commands_that_wait_outlast_a_pause_of_their_node() {
+    let nodes = start_nodes(3, &[]);
+    nodes[0].signal(libc::SIGSTOP);
+    let commands = [&["status"][..], &["compare"], &["node", "can-stop", "2"]];
+    let mut commands = commands.map(|it| nodes[0].start_cli(&[it, &["--wait"]].concat()));
+    let _errors = commands.each_mut().map(|command| {
+        let mut lines = BufReader::new(command.stderr.take().unwrap()).lines();
+        let line = lines.next().unwrap().unwrap();
+        assert!(line.contains("retrying for up to 30 s: cannot reach any node"), "{line}");
+        lines
+    });
+    nodes[0].signal(libc::SIGCONT);
+    assert_eq!(commands.map(|mut it| it.wait().unwrap().code()), [Some(0); 3]);
+}
+
+#[test]
+#[ignore = "ci"]
+fn command_that_waits_gives_up_on_an_absent_node() {
+    let output = run(&["status", "--wait", "--node", &free_address()]);
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert_eq!((output.status.code(), errors.lines().count()), (Some(3), 2), "{errors}");
 }
 
 #[test]

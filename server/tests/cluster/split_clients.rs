@@ -234,7 +234,9 @@ async fn groups_in_flight_succeed_during_splits() {
 
 #[tokio::test]
 #[ignore = "ci"]
+#[allow(clippy::await_holding_lock, reason = "each test has a runtime of its own")]
 async fn streams_reserve_only_their_growth_after_a_split() {
+    let _turn = super::overlap::take_busy_turn();
     let mut it =
         Fixture::new(&["--tablets", "128", "--engine", "raft", "--keep-changes", "1h"]).await;
     // With 256 tablets, these streams take 97% of the memory for polls.

@@ -5,8 +5,11 @@ use super::node::NodeProcess;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::cell::{Cell, RefCell};
+use treering_server::base::wire::v1::admin_client::AdminClient;
 use treering_server::base::wire::v1::kv_client::KvClient;
-use treering_server::base::wire::v1::{DeleteRequest, GetRequest, PutRequest, WriteOptions};
+use treering_server::base::wire::v1::{
+    DeleteRequest, GetRequest, PutRequest, StatusRequest, WriteOptions,
+};
 use treering_server::client::Client;
 
 /// Starts 3 nodes, and waits until each has a replica of every tablet (partition of a keyspace).
@@ -155,10 +158,14 @@ fn waiting_for_the_status_of_a_joining_node_includes_its_start() {
     let first = NodeProcess::start(&[]);
     let mut second = NodeProcess::new(&["--join", &first.peer_address]);
     let _log = second.launch_in_background();
-    let mut attempts = (0..10_000).map(|_| second.cli(&["status", "--wait"]));
-    let status =
-        String::from_utf8(attempts.find(|it| it.status.success()).unwrap().stdout).unwrap();
-    assert!(status.contains("2 nodes") && !status.contains("is starting"), "{status}");
+    // The command would pause between its attempts, and miss the start.
+    let attempt = async || {
+        let client = AdminClient::connect(format!("http://{}", second.client_address)).await;
+        client.ok()?.status(StatusRequest { at_rest: true, ..StatusRequest::default() }).await.ok()
+    };
+    let mut attempts = (0..100_000).filter_map(|_| block_on(attempt()));
+    let nodes = attempts.next().unwrap().into_inner().nodes;
+    assert_eq!(Vec::from_iter(nodes.iter().map(|it| it.is_starting)), [false; 2]);
 }
 
 mod long {

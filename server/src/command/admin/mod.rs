@@ -9,6 +9,7 @@ pub(crate) mod archive;
 pub(crate) mod autoscale;
 mod changes;
 mod compare;
+mod fetch;
 mod keyspaces;
 mod nodes;
 mod tablets;
@@ -19,9 +20,9 @@ use crate::command::status::render;
 use changes::{RetentionOptions, parse_keep_s};
 use clap::Subcommand;
 use compare::Comparison;
+use fetch::POLL_INTERVAL;
 use nodes::NodeCommand;
 use serde_json::json;
-use std::time::Duration;
 use treering_cli::backup;
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
@@ -30,13 +31,7 @@ use treering_cli::connection::{Effect, Target};
 use treering_cli::options::factor::parse_factor;
 use treering_client::proto::{
     CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, SetFactorRequest, StatusRequest,
-    StatusResponse,
 };
-
-/// The polling interval of `compare --wait` and `node can-stop --wait`.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How often `compare` fetches the roots again if a split has made them incomparable.
-const SPLIT_RETRY_COUNT: usize = 3;
 
 const SINGLE_REPLICA_WARNING: &str =
     "warning: each entry will have only 1 replica, so losing a node loses its entries";
@@ -213,30 +208,13 @@ pub(crate) enum KeyspaceCommand {
     SetTablets(tablets::SetTablets),
 }
 
-/// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
-/// `with_roots`, the status includes the Merkle root of every tablet replica.
-async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
-    target.status(StatusRequest { at_rest, with_roots, ..StatusRequest::default() }).await
-}
-
-/// Fetches the status with the Merkle roots, if possible from the same side of every split.
-async fn fetch_roots(target: &Target, at_rest: bool) -> Result<StatusResponse> {
-    for _ in 0..SPLIT_RETRY_COUNT {
-        let status = fetch_status(target, at_rest, true).await?;
-        if !compare::straddles_split(&status) {
-            return Ok(status);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    fetch_status(target, at_rest, true).await
-}
-
 impl ClusterCommand {
     /// Runs the command and prints its result.
     pub(crate) async fn run(self) -> Result<()> {
         match self {
             ClusterCommand::Status { target, wait, events } => {
-                let status = fetch_status(&target, wait, false).await?;
+                let request = StatusRequest { at_rest: wait, ..StatusRequest::default() };
+                let status = fetch::status(&target, request, wait).await?;
                 match target.json {
                     true => output::print_json(&render::json(&status))?,
                     false if events => output::print(render::all_events(&status))?,
@@ -244,7 +222,7 @@ impl ClusterCommand {
                 }
             }
             ClusterCommand::Compare { target, wait } => loop {
-                let comparison = Comparison::of(&fetch_roots(&target, wait).await?);
+                let comparison = Comparison::of(&fetch::roots(&target, wait).await?);
                 if !wait || comparison.is_equal() {
                     target.print(&comparison.json(), &comparison)?;
                     return match comparison.is_equal() {
@@ -258,7 +236,7 @@ impl ClusterCommand {
                 tokio::time::sleep(POLL_INTERVAL).await;
             },
             ClusterCommand::Ring { target, keyspace } => {
-                let status = fetch_status(&target, false, false).await?;
+                let status = target.status(StatusRequest::default()).await?;
                 let keyspace_status = status.keyspaces.iter().find(|it| it.name == keyspace);
                 let keyspace_status = keyspace_status.ok_or_else(|| {
                     let names: Vec<&str> = status.keyspaces.iter().map(|it| &it.name[..]).collect();
@@ -289,7 +267,7 @@ impl KeyspaceCommand {
     async fn run(self) -> Result<()> {
         match self {
             KeyspaceCommand::List { target } => {
-                let mut status = fetch_status(&target, false, false).await?;
+                let mut status = target.status(StatusRequest::default()).await?;
                 status.keyspaces.sort_by(|one, other| one.name.cmp(&other.name));
                 match target.json {
                     true => output::print(keyspaces::json_lines(&status))?,

@@ -1,13 +1,15 @@
 //! The subcommands of `treering node`.
 
-use super::{POLL_INTERVAL, fetch_status};
+use super::fetch::{self, POLL_INTERVAL};
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
 use treering_cli::connection::Target;
 use treering_cli::connection::target::{admin_client, call};
-use treering_client::proto::{ChangeNodeRequest, RemoveNodeRequest, StopMovesRequest};
+use treering_client::proto::{
+    ChangeNodeRequest, RemoveNodeRequest, StatusRequest, StopMovesRequest,
+};
 use treering_status::availability::stop_obstacles;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -169,7 +171,7 @@ impl NodeCommand {
 async fn can_stop(target: &Target, id: u64, waits: bool) -> Result<()> {
     let mut is_first_wait = true;
     let obstacles = loop {
-        let status = fetch_status(target, false, false).await?;
+        let status = fetch::status(target, StatusRequest::default(), waits).await?;
         if status.nodes.iter().all(|node| node.id != id) {
             let message = format!("node {id} is not in the cluster; see `treering status`");
             return Err(Exit::Failed.with_message(message));

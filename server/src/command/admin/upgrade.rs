@@ -1,6 +1,5 @@
 //! `upgrade status` and `upgrade finalize`.
 
-use super::fetch_status;
 use crate::command::confirm::confirm;
 use serde_json::{Value, json};
 use std::fmt;
@@ -41,7 +40,7 @@ enum Action {
 impl UpgradeCommand {
     pub(crate) async fn run(self) -> Result<()> {
         let UpgradeCommand { target, action } = self;
-        let mut upgrade = Upgrade::of(fetch_status(&target, false, false).await?)?;
+        let mut upgrade = Upgrade::of(target.status(<_>::default()).await?)?;
         if let Some(Action::Finalize { yes }) = action
             && !upgrade.is_finalized()
         {
@@ -52,7 +51,7 @@ impl UpgradeCommand {
             }
             let request = FinalizeUpgradeRequest { cluster_version: upgrade.next.number() };
             call!(target, Change, UpgradeAdminClient::new, finalize_upgrade(request))?;
-            upgrade = Upgrade::of(fetch_status(&target, false, false).await?)?;
+            upgrade = Upgrade::of(target.status(<_>::default()).await?)?;
         }
         target.print(&upgrade.json(), &upgrade)
     }
