@@ -78,13 +78,17 @@ pub fn is_degraded(node: &NodeStatus) -> bool {
 
 /// Names the state of a node that holds `replica_count` tablet replicas. Faults are in uppercase.
 pub fn node_state(node: &NodeStatus, replica_count: usize) -> &'static str {
-    match (node.weight, replica_count) {
+    match node.weight {
         _ if node.is_down => "DOWN",
         _ if is_degraded(node) => "DEGRADED",
-        (0, 0) if fold_gauge(node, HELD_RECORDS, u64::max) == 0 => "drained",
-        (0, _) => "draining",
+        _ if is_drained(node, replica_count) => "drained",
+        0 => "draining",
         _ => "up",
     }
+}
+
+fn is_drained(node: &NodeStatus, replica_count: usize) -> bool {
+    node.weight == 0 && replica_count == 0 && fold_gauge(node, HELD_RECORDS, u64::max) == 0
 }
 
 fn down_nodes(status: &StatusResponse) -> BTreeSet<u64> {
@@ -400,10 +404,8 @@ fn make_room(status: &StatusResponse, id: u64) -> Remedy {
         node.trouble == DISK_FULL
             || load.is_some_and(|it| is_short_of_space(it.disk_used_bytes, it.disk_capacity_bytes))
     };
-    let is_drained = |node: &NodeStatus| {
-        node.id == id && node.weight == 0 && fold_gauge(node, HELD_RECORDS, u64::max) == 0
-    };
-    if status.nodes.iter().any(is_drained) && keyspaces_on(status, id).next().is_none() {
+    if status.nodes.iter().any(|it| it.id == id && is_drained(it, keyspaces_on(status, id).count()))
+    {
         // Other files can leave a node too little space even for deletes.
         let mut purpose =
             format!("Node {id} is drained. If this lasts, free space on it, or remove it");

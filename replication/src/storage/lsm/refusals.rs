@@ -5,49 +5,51 @@
 
 use super::families::change_bytes;
 use crate::storage::{Change, StoreError, StoreResult};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 
 /// The number of writes that one rejection decides.
 const SKIP_COUNT: u32 = 16;
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Refusal {
-    bytes: usize,
-    skips_left: u32,
-}
-
+/// The last refusal. A race between shards costs at most one needless attempt or skip.
 #[derive(Debug, Default)]
-pub(super) struct Refusals(Mutex<Refusal>);
+pub(super) struct Refusals {
+    bytes: AtomicUsize,
+    skips_left: AtomicU32,
+}
 
 impl Refusals {
     /// Calls `write`, unless a write of at most that size has just been refused and the disk
-    /// `is_full`. Writes that mostly delete have more room, and are always attempted.
+    /// `is_full`.
     pub(super) fn attempt(
         &self,
         changes: &[Change],
         is_full: impl FnOnce() -> bool,
         write: impl FnOnce() -> StoreResult,
     ) -> StoreResult {
-        let count = |matches: fn(&&Change) -> bool| changes.iter().filter(matches).count();
-        let put_count = count(|it| matches!(it, Change::Put(..) | Change::Add(..)));
-        if put_count == 0 || put_count < count(|it| matches!(it, Change::DeleteSpan(..))) {
-            return write();
-        }
-        let bytes: usize = changes.iter().filter_map(change_bytes).sum();
-        let lock = || self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let mut last = lock();
-        let is_skipped = last.skips_left > 0 && bytes >= last.bytes;
-        last.skips_left -= u32::from(is_skipped);
-        drop(last);
-        if is_skipped && is_full() {
+        let skip = |left: u32| {
+            let left = left.checked_sub(1)?;
+            (added_bytes(changes)? >= self.bytes.load(Relaxed)).then_some(left)
+        };
+        if self.skips_left.fetch_update(Relaxed, Relaxed, skip).is_ok() && is_full() {
             return Err(StoreError::NoSpace);
         }
         let result = write();
-        if result == Err(StoreError::NoSpace) {
-            *lock() = Refusal { bytes, skips_left: SKIP_COUNT };
+        if result == Err(StoreError::NoSpace)
+            && let Some(bytes) = added_bytes(changes)
+        {
+            self.bytes.store(bytes, Relaxed);
+            self.skips_left.store(SKIP_COUNT, Relaxed);
         }
         result
     }
+}
+
+/// Returns the size of a write, or `None` if it mostly deletes. Such writes have more room.
+fn added_bytes(changes: &[Change]) -> Option<usize> {
+    let count = |matches: fn(&&Change) -> bool| changes.iter().filter(matches).count();
+    let put_count = count(|it| matches!(it, Change::Put(..) | Change::Add(..)));
+    let adds_data = put_count >= count(|it| matches!(it, Change::DeleteSpan(..))).max(1);
+    adds_data.then(|| changes.iter().filter_map(change_bytes).sum())
 }
 
 #[cfg(test)]
