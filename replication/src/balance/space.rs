@@ -22,9 +22,10 @@ use std::time::Duration;
 const OVERHEAD_WINDOW_US: u64 = 150_000_000;
 /// Limits are lifted only after this long without moves, and are examined at this interval.
 const REST_US: u64 = 30_000_000;
-/// The data is expected to repeat its growth of this period before a move has freed any space.
-const GROWTH_WINDOW_US: u64 = 10_000_000;
-const GROWTH_MAX: f64 = 1.5;
+/// The data keeps growing for about this long before a move has freed any space.
+const HORIZON_US: u64 = 10_000_000;
+/// Its rate is measured over periods from this long, which spans 2 reports, to the horizon.
+const RATE_SPAN_US_MIN: u64 = 2_000_000;
 /// The intervals of planning, normally and while data moves or grows fast.
 const INTERVAL: Duration = Duration::from_secs(10);
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,10 +61,10 @@ impl SpacePolicy {
         loads: &BTreeMap<NodeId, Option<NodeLoad>>,
     ) -> Option<Duration> {
         let known = || loads.iter().filter_map(|(node, load)| Some((*node, (*load)?)));
-        self.usage.retain(|(time_us, _)| now_us < time_us + GROWTH_WINDOW_US);
+        self.usage.retain(|(time_us, _)| now_us <= time_us + HORIZON_US);
         self.usage.push_back((now_us, known().map(|it| (it.0, it.1.disk_used_bytes)).into_map()));
         let total_bytes: u64 = known().map(|(_, it)| it.disk_used_bytes).sum();
-        let is_moving = cluster.keyspaces().any(|(_, it)| it.moves_left() > 0);
+        let is_moving = has_moves_left(cluster);
         let growth = self.growth();
         let may_fill = |(_, load): (NodeId, NodeLoad)| {
             let bytes = if is_moving { total_bytes } else { load.disk_used_bytes };
@@ -71,18 +72,26 @@ impl SpacePolicy {
         };
         let is_needed = known().filter(|it| it.1.disk_capacity_bytes > 0).any(may_fill)
             || cluster.keyspaces().any(|(_, it)| !it.limits().is_empty());
-        let is_urgent = is_moving || growth > 1.0 + GAIN_MIN;
+        let is_urgent = is_moving || self.is_growing_fast();
         is_needed.then_some(if is_urgent { URGENT_INTERVAL } else { INTERVAL })
     }
 
-    /// Returns the factor by which the data has grown within [`GROWTH_WINDOW_US`].
+    /// Returns true if the data grows so fast that a late plan could let a disk fill.
+    pub fn is_growing_fast(&self) -> bool {
+        self.growth() > 1.0 + GAIN_MIN
+    }
+
+    /// Returns the factor by which the cluster's data grows within [`HORIZON_US`], at its highest
+    /// recent rate.
     fn growth(&self) -> f64 {
-        let Some(((_, oldest), (_, newest))) = self.usage.front().zip(self.usage.back()) else {
-            return 1.0;
-        };
-        let pairs = oldest.iter().filter_map(|(node, old)| Some((*old, *newest.get(node)?)));
-        let (old, new) = pairs.fold((1, 1), |sums, it| (sums.0 + it.0, sums.1 + it.1));
-        (new as f64 / old as f64).clamp(1.0, GROWTH_MAX)
+        let Some((now_us, newest)) = self.usage.back() else { return 1.0 };
+        let earlier = self.usage.iter().filter(|it| it.0 + RATE_SPAN_US_MIN <= *now_us);
+        let rates = earlier.map(|(time_us, usage)| {
+            let pairs = usage.iter().filter_map(|(node, old)| Some((*old, *newest.get(node)?)));
+            pairs.map(|(old, new)| new as f64 - old as f64).sum::<f64>() / (now_us - time_us) as f64
+        });
+        let total_bytes = newest.values().sum::<u64>().max(1);
+        1.0 + rates.fold(0.0, f64::max) * HORIZON_US as f64 / total_bytes as f64
     }
 
     /// Returns the change that the disks need, if any. A node without a report receives no more
@@ -99,13 +108,17 @@ impl SpacePolicy {
     ) -> Option<SpacePlan> {
         let model = self.measure(now_us, cluster, reports);
         self.plan_count += 1;
-        if cluster.keyspaces().any(|(_, it)| it.moves_left() > 0) {
+        let mut may_lift = false;
+        if has_moves_left(cluster) {
             self.resting_since_us = None;
         } else if now_us >= *self.resting_since_us.get_or_insert(now_us) + REST_US {
-            self.resting_since_us = Some(now_us);
-            return model.relieve(self.plan_count).or_else(|| model.lift());
+            (self.resting_since_us, may_lift) = (Some(now_us), true);
         }
-        model.relieve(self.plan_count)
+        let growth = self.growth();
+        // If the cluster has no room for all of the growth, a part of it is still worth a move.
+        let mut lesser = [growth.sqrt(), 1.0].into_iter().filter(|_| self.is_growing_fast());
+        let plan = model.grown(growth).plan(self.plan_count, may_lift);
+        plan.or_else(|| lesser.find_map(|it| model.grown(it).plan(self.plan_count, false)))
     }
 
     fn measure<'a>(
@@ -131,8 +144,7 @@ impl SpacePolicy {
         let ratios = reports.values().filter(|it| held(it) > 0.0);
         let ratios = ratios.map(|it| it.disk_used_bytes as f64 / held(it));
         let ratio = ratios.reduce(f64::min).unwrap_or(1.0).max(1.0);
-        let growth = self.growth();
-        sizes.values_mut().flatten().for_each(|bytes| *bytes *= ratio * growth);
+        sizes.values_mut().flatten().for_each(|bytes| *bytes *= ratio);
 
         self.overheads.retain(|node, _| cluster.node(*node).is_some());
         let disks =
@@ -143,10 +155,14 @@ impl SpacePolicy {
                 samples.push_back((now_us, (it.disk_used_bytes as f64 - held_bytes).max(0.0)));
                 let overhead_bytes = samples.iter().map(|it| it.1).fold(f64::INFINITY, f64::min);
                 let capacity_bytes = it.disk_capacity_bytes as f64;
-                (*node, Disk { capacity_bytes, held_bytes: held_bytes * growth, overhead_bytes })
+                (*node, Disk { capacity_bytes, held_bytes, overhead_bytes })
             });
         Model { cluster, disks: disks.into_map(), sizes }
     }
+}
+
+fn has_moves_left(cluster: &Cluster) -> bool {
+    cluster.keyspaces().any(|(_, it)| it.moves_left() > 0)
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ const OVERSHOOT_MAX: f64 = 0.05;
 /// The limit of one node can raise others above the level, which then need limits too.
 const PASS_COUNT_MAX: usize = 4;
 
+#[derive(Clone)]
 pub(super) struct Disk {
     pub(super) capacity_bytes: f64,
     /// The replicas that the node has now, and its other data.
@@ -47,6 +48,7 @@ impl Projection {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Model<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) disks: BTreeMap<NodeId, Disk>,
@@ -55,6 +57,20 @@ pub(super) struct Model<'a> {
 }
 
 impl Model<'_> {
+    /// Returns the model after every replica has grown by `factor`.
+    pub(super) fn grown(&self, factor: f64) -> Self {
+        let mut model = self.clone();
+        let held = model.disks.values_mut().map(|it| &mut it.held_bytes);
+        model.sizes.values_mut().flatten().chain(held).for_each(|bytes| *bytes *= factor);
+        model
+    }
+
+    /// Relieves the full nodes. If there are none and it `may_lift`, lifts the limits of one node.
+    pub(super) fn plan(&self, turn: usize, may_lift: bool) -> Option<SpacePlan> {
+        let before = self.project(self.cluster.clone());
+        self.relieve(turn, &before).or_else(|| may_lift.then(|| self.lift(&before))?)
+    }
+
     fn project(&self, cluster: Cluster) -> Projection {
         let mut holdings: BTreeMap<_, BTreeMap<_, Holding>> =
             cluster.nodes().map(|node| (node.id, BTreeMap::new())).into_map();
@@ -84,17 +100,16 @@ impl Model<'_> {
     }
 
     /// Tries the full nodes together and, in case some cannot be relieved, the one at `turn` alone.
-    pub(super) fn relieve(&self, turn: usize) -> Option<SpacePlan> {
-        let before = self.project(self.cluster.clone());
+    fn relieve(&self, turn: usize, before: &Projection) -> Option<SpacePlan> {
         LEVELS.into_iter().find_map(|level| {
             let is_full = |node: &NodeId| {
-                self.fill(&before, *node) > Some(FILL_HIGH.max(level + GAIN_MIN))
+                self.fill(before, *node) > Some(FILL_HIGH.max(level + GAIN_MIN))
                     && before.bytes(*node) > 0.0
             };
             let full: Vec<NodeId> = self.nodes().filter(is_full).collect();
             let alone = &full[turn.checked_rem(full.len())?..][..1];
-            let plan = self.relieve_to(level, &full, &before);
-            plan.or_else(|| (full.len() > 1).then(|| self.relieve_to(level, alone, &before))?)
+            let plan = self.relieve_to(level, &full, before);
+            plan.or_else(|| (full.len() > 1).then(|| self.relieve_to(level, alone, before))?)
         })
     }
 
@@ -139,18 +154,17 @@ impl Model<'_> {
         Some(self.project(self.apply(kept)?))
     }
 
-    pub(super) fn lift(&self) -> Option<SpacePlan> {
-        let before = self.project(self.cluster.clone());
+    fn lift(&self, before: &Projection) -> Option<SpacePlan> {
         self.nodes().filter(|node| self.cluster.is_limited(*node)).find_map(|node| {
             let mut after = self.keeping_limits(|it| it != node)?;
             if self.fill(&after, node)? > FILL_RETURN_MAX {
-                self.fill(&before, node).filter(|fill| *fill < FILL_LOW)?;
+                self.fill(before, node).filter(|fill| *fill < FILL_LOW)?;
                 let room = |it| if it == node { self.room(it, LEVELS[0]) } else { f64::INFINITY };
                 after = self.fit(after, room).filter(|it| it.bytes(node) > before.bytes(node))?;
             }
             let is_harmed =
                 |it| after.bytes(it) > self.room(it, FILL_RETURN_MAX).max(before.bytes(it));
-            let plan = self.describe(node, "has room for more replicas", &before, &after);
+            let plan = self.describe(node, "has room for more replicas", before, &after);
             plan.filter(|_| !self.nodes().any(is_harmed))
         })
     }

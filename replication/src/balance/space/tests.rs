@@ -252,16 +252,42 @@ fn slow_copy_does_not_count_twice() {
 
 #[test]
 fn fast_growth_makes_replicas_leave_earlier() {
-    for (earlier_mib, expected) in [(480, (None, 480)), (350, (Some(URGENT_INTERVAL), 320))] {
-        let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 900], vec![10; 64]);
-        let intervals = [earlier_mib, 480].map(|used_mib| {
-            let (disk_used_bytes, disk_capacity_bytes) = (used_mib * MIB, 900 * MIB);
-            let load = NodeLoad { disk_used_bytes, disk_capacity_bytes, ..NodeLoad::default() };
-            fixture.policy.observe(0, &fixture.cluster, &[(NodeId(4), Some(load))].into())
+    // Each node has 480 MiB. Returns the interval of planning, and what the small disk keeps.
+    let run = |other_mib, earlier_mib: [u64; 4], seconds: u64| {
+        let capacities_mib = [other_mib, other_mib, other_mib, 900];
+        let mut fixture = Fixture::new("aaaa", &capacities_mib, vec![10; 64]);
+        let intervals = [(0, earlier_mib), (seconds, [480; 4])].map(|(time_s, used_mib)| {
+            let loads = (1..).zip(used_mib.iter().zip(capacities_mib)).map(|(id, (used, all))| {
+                let (disk_used_bytes, disk_capacity_bytes) = (used * MIB, all * MIB);
+                let load = NodeLoad { disk_used_bytes, disk_capacity_bytes, ..NodeLoad::default() };
+                (NodeId(id), Some(load))
+            });
+            fixture.policy.observe(time_s * 1_000_000, &fixture.cluster, &loads.collect())
         });
         fixture.pass(10);
-        assert_eq!((intervals[1], fixture.used_mib()[3]), expected);
+        (intervals[1], fixture.used_mib()[3])
+    };
+    assert_eq!(run(9000, [480; 4], 10), (None, 480));
+    assert_eq!(run(9000, [240; 4], 10), (Some(URGENT_INTERVAL), 300));
+    // A burst counts with its rate, before it has lasted for the whole horizon.
+    assert_eq!(run(9000, [192; 4], 2), (Some(URGENT_INTERVAL), 110));
+    // The other nodes have room for a doubling, but not for that burst.
+    assert_eq!(run(2400, [192; 4], 2), (Some(URGENT_INTERVAL), 220));
+    // Only one node receives the writes.
+    assert_eq!(run(9000, [480, 480, 480, 96], 2), (Some(URGENT_INTERVAL), 220));
+}
+
+#[test]
+fn copies_to_new_nodes_are_no_fast_growth_of_a_large_cluster() {
+    let mut fixture = Fixture::new("aaaaaa", &[1 << 20; 6], vec![10; 64]);
+    for time_s in 0..5 {
+        let loads = (1..=6).map(|id| {
+            let disk_used_bytes = MIB * if id <= 3 { 600_000 } else { 200 * time_s };
+            (NodeId(id), Some(NodeLoad { disk_used_bytes, ..NodeLoad::default() }))
+        });
+        fixture.policy.observe(time_s * 1_000_000, &fixture.cluster, &loads.collect());
     }
+    assert!((1.003..1.004).contains(&fixture.policy.growth()));
 }
 
 #[test]

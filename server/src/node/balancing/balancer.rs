@@ -63,7 +63,7 @@ impl Balancer {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let (leader, _) = self.meta.leader_and_voters();
-            let inspect = |node: &Node| (Some(node.id()) == leader).then(|| live_loads(node))?;
+            let inspect = |node: &Node| (Some(node.id()) == leader).then(|| all_loads(node))?;
             let Some(loads) = driver.upgrade().map(|it| it.inspect(inspect)) else { return };
             let state = self.meta.state();
             let is_unbalanced = loads.is_some_and(|loads| needs_balancing(&state.cluster, &loads));
@@ -116,8 +116,8 @@ impl Balancer {
 }
 
 /// Returns the gossiped loads, or `None` while a node is down.
-fn live_loads(node: &Node) -> Option<BTreeMap<NodeId, NodeLoad>> {
-    let loads = node.cluster().nodes().filter_map(|it| Some((it.id, node.load(it.id)?)));
+fn all_loads(node: &Node) -> Option<BTreeMap<NodeId, NodeLoad>> {
+    let loads = reports::live_loads(node).into_iter().filter_map(|(id, load)| Some((id, load?)));
     node.down().next().is_none().then(|| loads.collect())
 }
 

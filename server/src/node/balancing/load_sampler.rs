@@ -1,11 +1,12 @@
 //! Measures this node's load once a second, passes it to gossip, and adapts the limits on tablet
 //! moves and archive scans to the load of the cluster.
 
+use super::reports::live_loads;
 use crate::node::resources::cpu;
 use crate::node::resources::disk_usage::disk_used_bytes;
 use crate::node::resources::fullness::Fullness;
 use crate::settings::{MoveBandwidth, ScalingSettings, Settings};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
@@ -129,10 +130,7 @@ impl LoadSampler {
 
     fn set_limits(&self, driver: &Driver, node: &mut Node) {
         // A new node has no load yet, but the nodes that it copies from do.
-        let down: BTreeSet<_> = node.down().collect();
-        let others = node.cluster().nodes().map(|it| it.id);
-        let live = others.filter(|id| !down.contains(id)).chain([node.id()]);
-        let loads: Vec<_> = live.map(|id| node.load(id)).collect();
+        let loads: Vec<_> = live_loads(node).into_values().collect();
         let automatic = MoveLimit::automatic(&loads, self.cores);
         *driver.archive_rate_max() = archive_rate_max(&loads, automatic);
         node.limit_moves(match self.move_bandwidth {

@@ -1,7 +1,8 @@
-//! Fetches the load of every tablet from the nodes, for the tasks of the metadata leader.
+//! The loads that balancing is based on: those of the nodes from gossip, and those of the tablets
+//! on request.
 
 use futures_util::{Stream, StreamExt, stream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use treering_dataplane::base::wire::v1::{NodeLoad, StatusRequest, StatusResponse};
 use treering_dataplane::net::status::fetch_status;
@@ -10,6 +11,8 @@ use treering_replication::balance::{NodeReport, SplitLoad, TabletReport};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::base::token::Token;
 use treering_replication::cluster::Cluster;
+use treering_replication::membership;
+use treering_replication::node::Node;
 
 /// The timeout for one node's tablet loads, and the number of nodes that are asked at once.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +29,13 @@ pub(super) struct Report {
     pub(super) load: SplitLoad,
     /// Why the node rules out balancing by load, if it does.
     pub(super) obstacle: Option<&'static str>,
+}
+
+/// Returns the gossiped load of each node that is not down, or `None` if it has not reported yet.
+pub(super) fn live_loads(node: &Node) -> BTreeMap<NodeId, Option<membership::NodeLoad>> {
+    let down: BTreeSet<_> = node.down().collect();
+    let live = node.cluster().nodes().map(|it| it.id).filter(|it| !down.contains(it));
+    live.chain([node.id()]).map(|id| (id, node.load(id))).collect()
 }
 
 /// Returns the reports of `nodes` in any order.

@@ -1,20 +1,16 @@
 //! Runs the [`SpacePolicy`] while this node is the metadata leader.
 
-use super::reports::{self, PAUSED};
-use crate::node::monitoring::events::{Event, publish};
+use super::decisions::commit;
+use super::reports::{self, PAUSED, live_loads};
 use futures_util::StreamExt;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
-use treering_dataplane::base::supervisor::{report_error, run_pure};
+use treering_dataplane::base::supervisor::run_pure;
 use treering_dataplane::driver::Driver;
 use treering_meta::Meta;
 use treering_replication::balance::{SpacePlan, SpacePolicy};
-use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Cluster, Feature};
-use treering_replication::membership::NodeLoad;
-use treering_replication::node::Node;
 
 /// A node that joins starts to copy at once, so its disk must be examined soon.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,33 +49,19 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
             (plan, policy) = planning.await.unwrap_or_default();
             cost += clock.elapsed() - fetched_at;
             // A stale plan could resume the moves that an operator has just stopped.
-            if let Some(plan) =
+            if let Some(SpacePlan { command, reason, .. }) =
                 plan.filter(|_| has_same_goals(&meta.state().cluster, &state.cluster))
             {
-                commit(&meta, clock, plan).await;
+                commit(&meta, clock, command, reason).await;
             }
         }
+        // Only little data can grow that fast, so a slow sample has waited for busy nodes.
+        let idle_factor = if policy.is_growing_fast() { 1 } else { IDLE_FACTOR };
         (sampled_at, pause) =
-            (clock.elapsed(), (cost * IDLE_FACTOR).max(PAUSE_PER_NODE * count as u32));
+            (clock.elapsed(), (cost * idle_factor).max(PAUSE_PER_NODE * count as u32));
     }
-}
-
-fn live_loads(node: &Node) -> BTreeMap<NodeId, Option<NodeLoad>> {
-    let down: BTreeSet<_> = node.down().collect();
-    let live = node.cluster().nodes().map(|it| it.id).filter(|it| !down.contains(it));
-    live.map(|id| (id, node.load(id))).collect()
 }
 
 fn has_same_goals(one: &Cluster, other: &Cluster) -> bool {
     one.keyspaces().map(|it| it.1.goal()).eq(other.keyspaces().map(|it| it.1.goal()))
-}
-
-async fn commit(meta: &Meta, clock: Clock, SpacePlan { command, reason, .. }: SpacePlan) {
-    match meta.commit_feature(command).await {
-        Ok(()) => publish(meta, clock, vec![Event::Info(reason)]),
-        Err(error) => {
-            tracing::info!(%error, reason, "a change of the limits on replicas is postponed");
-            report_error(error);
-        }
-    }
 }

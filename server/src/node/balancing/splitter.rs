@@ -1,21 +1,19 @@
 //! Runs the [`SplitPolicy`] while this node is the metadata leader.
 
+use super::decisions::commit;
 use super::pacing::{PAUSE_MIN, pause_after};
-use super::reports::{self, Report};
+use super::reports::{self, Report, live_loads};
 use crate::node::monitoring::events::{Event, publish};
 use crate::node::monitoring::outage::can_finish_split;
 use futures_util::StreamExt;
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
-use treering_dataplane::base::supervisor::report_error;
 use treering_dataplane::driver::Driver;
 use treering_meta::{Meta, automatic_max};
 use treering_replication::balance::{Split, SplitPolicy};
 use treering_replication::cluster::{Feature, Keyspace};
-use treering_replication::node::Node;
 
 /// Leaders and the versions of nodes change without a change of the state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,13 +60,8 @@ impl Splitter {
                 }
                 continue;
             }
-            match self.meta.commit_feature(command).await {
-                Ok(()) => publish(&self.meta, self.clock, vec![Event::Info(reason)]),
-                Err(error) => {
-                    tracing::info!(%error, reason, "a split is postponed");
-                    report_error(error);
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
+            if !commit(&self.meta, self.clock, command, reason).await {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -92,14 +85,9 @@ impl Splitter {
     async fn sample(&self, policy: &mut SplitPolicy) {
         let state = self.meta.state();
         let has_automatic = state.cluster.keyspaces().any(|(_, it)| it.splits_automatically());
-        let nodes_to_ask = |node: &Node| {
-            let down: BTreeSet<_> = node.down().collect();
-            let live = || state.cluster.nodes().map(|it| it.id).filter(|id| !down.contains(id));
-            let is_needed =
-                live().filter_map(|id| node.load(id)).any(|it| policy.needs_sample(&it));
-            live().filter(|_| has_automatic && is_needed).collect()
-        };
-        let Some(nodes) = self.driver.upgrade().map(|it| it.inspect(nodes_to_ask)) else { return };
+        let Some(live) = self.driver.upgrade().map(|it| it.inspect(live_loads)) else { return };
+        let is_needed = has_automatic && live.values().flatten().any(|it| policy.needs_sample(it));
+        let nodes = live.into_keys().filter(|_| is_needed).collect();
         let reports = reports::fetch(&self.meta, &state.cluster, nodes);
         let loads = reports.map(|Report { node, mut load, obstacle }| {
             load.is_paused = obstacle.is_some() || !self.may_balance;
