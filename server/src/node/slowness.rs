@@ -33,15 +33,18 @@ const RATIO: u64 = 8;
 const ONSET_ROUND_COUNT: u32 = 6;
 /// A round counts twice if the latency is this high, because a backlog then builds up quickly.
 const SEVERE_US: u64 = 75_000;
-/// It recovers after this many rounds without one. The count doubles after each relapse, because a
+/// It recovers after this many normal rounds. The count doubles after each relapse, because a
 /// node may be fast only while the others avoid it.
 const RECOVERY_ROUND_COUNTS: [u32; 2] = [20, 640];
+/// A spike, which a healthy node has too, sets the recovery back by only this many rounds.
+const SPIKE_ROUND_COUNT: u32 = 3;
 
 /// Decides from successive rounds whether this node is slow.
 #[derive(Debug, Default)]
 struct Detector {
-    /// The numbers of consecutive rounds with, and without, a high latency.
+    /// The number of consecutive rounds with a high latency.
     high_count: u32,
+    /// The number of rounds without one since the last onset, less the setbacks.
     normal_count: u32,
     recovery_count: u32,
     cause: Option<String>,
@@ -69,8 +72,13 @@ impl Detector {
         let weight = if high.iter().flatten().any(|it| it.1 >= SEVERE_US) { 2 } else { 1 };
         match high.into_iter().flatten().next() {
             Some((cause, _)) => {
-                (self.high_count, self.normal_count) = (self.high_count.saturating_add(weight), 0);
-                if self.cause.is_none() && self.high_count >= ONSET_ROUND_COUNT {
+                self.high_count = self.high_count.saturating_add(weight);
+                if self.high_count < ONSET_ROUND_COUNT {
+                    self.normal_count = self.normal_count.saturating_sub(SPIKE_ROUND_COUNT);
+                    return;
+                }
+                self.normal_count = 0;
+                if self.cause.is_none() {
                     let [min, max] = RECOVERY_ROUND_COUNTS;
                     self.recovery_count = (2 * self.recovery_count).clamp(min, max);
                     self.cause = Some(cause);
@@ -84,6 +92,19 @@ impl Detector {
                 }
             }
         }
+    }
+
+    /// Describes why the node counts as slow, if it does.
+    fn verdict(&self) -> Option<String> {
+        let cause = self.cause.as_ref()?;
+        let left = INTERVAL * self.recovery_count.saturating_sub(self.normal_count);
+        Some(match self.normal_count {
+            0 => cause.clone(),
+            _ => {
+                let left_s = left.as_millis().div_ceil(1000);
+                format!("recently slow, and still avoided for {left_s} s (it was: {cause})")
+            }
+        })
     }
 }
 
@@ -177,7 +198,7 @@ pub(crate) async fn run(
             own.sync_us = observations.latencies.sync_us;
         }
         observations.latencies = own;
-        observations.slowness.clone_from(&detector.cause);
+        observations.slowness = detector.verdict();
         drop(observations);
         // On a slow node, every further turn of the runtime may take 100 ms or more.
         watchdog.publish_impairment();
@@ -212,6 +233,31 @@ mod tests {
         assert_eq!(verdict(SLOW_DISK, [FAST, SLOW_DISK]), None);
         assert_eq!(verdict(SLOW_DISK, [FAST, Latencies::default()]), None);
         assert_eq!(verdict(Latencies { round_trip_us: 3000, ..FAST }, [FAST; 2]), None);
+    }
+
+    #[test]
+    fn only_frequent_spikes_keep_a_node_slow() {
+        for (period, recovers) in [(10, true), (4, false)] {
+            let mut detector = Detector::default();
+            assert_eq!(rounds(&mut detector, SLOW_DISK, [FAST; 2]), Some(6));
+            for round in 1..=50 {
+                detector.observe(if round % period == 0 { SLOW_DISK } else { FAST }, [FAST; 2]);
+            }
+            assert_eq!(detector.cause.is_none(), recovers, "{period}");
+        }
+    }
+
+    #[test]
+    fn node_that_is_fast_again_counts_down_to_its_recovery() {
+        let mut detector = Detector::default();
+        rounds(&mut detector, SLOW_DISK, [FAST; 2]);
+        assert!(detector.verdict().unwrap().starts_with("slow disk: a write takes 50.0 ms"));
+        (0..4).for_each(|_| detector.observe(FAST, [FAST; 2]));
+        assert!(
+            detector.verdict().unwrap().starts_with("recently slow, and still avoided for 8 s")
+        );
+        assert_eq!(rounds(&mut detector, FAST, [FAST; 2]), Some(16));
+        assert_eq!(detector.verdict(), None);
     }
 
     #[test]
