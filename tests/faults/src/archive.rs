@@ -1,7 +1,7 @@
 //! Archives the cluster, restores the times that its status shows as restorable, and compares them
 //! with a journal of writes.
 //!
-//! The restores go to a separate node, the *witness*, so they also work while the cluster is down.
+//! The restores go to a separate node, the *witness*. Only the windows come from the cluster.
 
 use crate::cluster::{Cluster, Engine};
 use crate::connection::channel;
@@ -9,6 +9,7 @@ use crate::dispatch::Dispatcher;
 use crate::keys::PlainKey;
 use crate::operator;
 use crate::system::{RUN_DIRECTORY, Result, run};
+use chrono::{DateTime, SecondsFormat};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -141,10 +142,10 @@ fn restore(
     keyspace: &str,
     at_ms: u64,
 ) -> std::result::Result<BTreeSet<String>, String> {
-    let date = format!("date --utc --date=@{}.{:03} +%FT%T.%3NZ", at_ms / 1000, at_ms % 1000);
-    let (time, key) = (run(&date).map_err(|error| error.to_string())?, key_path());
+    let time = DateTime::from_timestamp_millis(at_ms as i64).ok_or("the time is out of range")?;
+    let (time, key) = (time.to_rfc3339_opts(SecondsFormat::Millis, true), key_path());
     let copy = format!("copy-{}", now_ms());
-    let flags = format!("--archive-key {} --at {} -k {keyspace}", key.display(), time.trim());
+    let flags = format!("--archive-key {} --at {time} -k {keyspace}", key.display());
     on_witness(cluster, &format!("restore {RUN_DIRECTORY}/archive {flags} --as {copy}"))?;
     let keys = on_witness(cluster, &format!("scan -k {copy} --keys-only"))?;
     on_witness(cluster, &format!("keyspace drop {copy}"))?;

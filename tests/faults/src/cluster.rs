@@ -1,16 +1,16 @@
 //! The cluster under test, as its operator sees it: starts it, inspects it and waits for it.
 
-use crate::connection::channel;
+use crate::connection::{Channel, channel};
 use crate::dispatch::Dispatcher;
 use crate::machine::{Admission, Machine, Program};
 use crate::network::MACHINE_COUNT;
+use crate::provisioner::Provisioner;
 use crate::system::{PATIENCE, Result, poll};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::kv_client::KvClient;
@@ -88,6 +88,11 @@ fn merkle_roots<'a>(
 
 pub(crate) struct Cluster {
     pub(crate) machines: Vec<Machine>,
+    pub(crate) provisioner: Provisioner,
+    /// True if the autoscaler is on during the rounds.
+    pub(crate) scales: bool,
+    /// The time limit of [`Cluster::wait`].
+    patience: Duration,
     pub(crate) engines: Vec<Engine>,
     /// The number of tablets of the workloads after the last completed split.
     pub(crate) tablet_count: u32,
@@ -114,6 +119,9 @@ impl Cluster {
         let machines = (0..MACHINE_COUNT).map(machine).collect::<Result<_>>()?;
         Ok(Cluster {
             machines,
+            provisioner: Provisioner::create()?,
+            scales: program.scales,
+            patience: PATIENCE * program.size,
             engines,
             tablet_count: TABLET_COUNT,
             dispatcher,
@@ -239,9 +247,10 @@ impl Cluster {
         (0..count).map(move |index| Segment { index, count })
     }
 
-    /// Returns the machines whose nodes have joined the cluster.
+    /// Returns the machines whose nodes have joined the cluster, and are not about to leave it.
     pub(crate) fn members(&self) -> Vec<usize> {
-        (0..MACHINE_COUNT).filter(|index| self.machines[*index].node.is_some()).collect()
+        let is_member = |it: &Machine| it.node.is_some() && !it.is_leaving;
+        (0..MACHINE_COUNT).filter(|index| is_member(&self.machines[*index])).collect()
     }
 
     /// Returns the first member whose server is running.
@@ -254,11 +263,15 @@ impl Cluster {
         self.machines.iter().position(|machine| !machine.is_installed())
     }
 
-    /// Directs the clients to the nodes that serve, and returns their machines.
+    /// Serves the autoscaler, directs the clients to the nodes that serve, and returns their
+    /// machines.
     ///
     /// # Errors
     /// Fails if a server has exited by itself.
     pub(crate) fn supervise(&mut self) -> Result<Vec<usize>> {
+        for event in self.provisioner.serve(&mut self.machines)? {
+            self.note(event);
+        }
         let mut serving = Vec::new();
         for (index, machine) in self.machines.iter_mut().enumerate() {
             serving.extend(machine.supervise()?.then_some(index));
@@ -276,13 +289,20 @@ impl Cluster {
         poll(limit, || self.supervise().map(|_| condition(self)))
     }
 
-    /// Waits for something that a healthy cluster must achieve, and fails if it does not.
+    /// Waits for something that a healthy cluster must achieve, and fails if it does not. If a node
+    /// then counts down to the end of its slowness, which can take minutes, it waits for that too.
     pub(crate) fn wait(
         &mut self,
         description: &str,
-        condition: impl FnMut(&mut Cluster) -> Progress,
+        mut condition: impl FnMut(&mut Cluster) -> Progress,
     ) -> Result<()> {
-        Ok(self.wait_within(PATIENCE, description, condition)??)
+        let Err(reason) = self.wait_within(self.patience, description, &mut condition)? else {
+            return Ok(());
+        };
+        let countdown = reason.split_once("still avoided for ").and_then(|it| it.1.split_once(' '));
+        let Some((left_s, _)) = countdown else { return Err(reason.into()) };
+        let limit = Duration::from_secs(left_s.parse()?) + self.patience;
+        Ok(self.wait_within(limit, description, condition)??)
     }
 
     /// Waits for a condition, and describes why it does not hold if `limit` passes first.
@@ -304,9 +324,9 @@ impl Cluster {
     pub(crate) fn await_serving(&mut self) -> Result<()> {
         self.wait("all nodes to serve", |cluster| {
             let serving = cluster.dispatcher.targets.lock();
-            let mut installed =
-                (0..MACHINE_COUNT).filter(|it| cluster.machines[*it].is_installed());
-            require(installed.all(|it| serving.contains(&it)), format!("only {serving:?} do"))
+            let stays = |it: &Machine| it.is_installed() && !it.is_leaving;
+            let mut expected = (0..MACHINE_COUNT).filter(|it| stays(&cluster.machines[*it]));
+            require(expected.all(|it| serving.contains(&it)), format!("only {serving:?} do"))
         })
     }
 

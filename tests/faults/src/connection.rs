@@ -3,14 +3,20 @@
 //! The Rust client is not used, because it would choose the nodes and hide the attempts.
 
 use crate::network::{CLIENT_PORT, address};
+use crate::security;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Endpoint;
 use tonic_types::StatusExt;
 use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::pipe_request::{ExtendedOperation, Operation};
@@ -33,10 +39,46 @@ pub(crate) enum Response {
     Transacted(TransactResponse),
 }
 
+/// Adds the token of the run to each call.
+#[derive(Clone)]
+pub(crate) struct Authorizer;
+
+impl Interceptor for Authorizer {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
+        if let Some(bearer) = security::bearer() {
+            request.metadata_mut().insert("authorization", bearer.parse().expect("it is ASCII"));
+        }
+        Ok(request)
+    }
+}
+
+pub(crate) type Channel = InterceptedService<tonic::transport::Channel, Authorizer>;
+
 /// Returns a channel that connects to a machine on demand. Call this inside a Tokio runtime.
 pub(crate) fn channel(machine: usize) -> Channel {
-    let uri = format!("http://{}:{CLIENT_PORT}", address(machine));
-    Endpoint::from_shared(uri).expect("the address is a valid URI").connect_lazy()
+    let tls = security::grpc_tls();
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let uri = format!("{scheme}://{}:{CLIENT_PORT}", address(machine));
+    let mut endpoint = Endpoint::from_shared(uri).expect("the address is a valid URI");
+    if let Some(tls) = tls {
+        endpoint = endpoint.tls_config(tls).expect("the certificates are valid");
+    }
+    InterceptedService::new(endpoint.connect_lazy(), Authorizer)
+}
+
+/// Sends an HTTP/1 request on a new connection, and reads until the node closes it.
+pub(crate) async fn exchange(machine: usize, port: u16, request: &str) -> io::Result<String> {
+    async fn on(mut socket: impl AsyncRead + AsyncWrite + Unpin, text: &str) -> io::Result<String> {
+        let mut response = String::new();
+        socket.write_all(text.as_bytes()).await?;
+        socket.flush().await?;
+        socket.read_to_string(&mut response).await.map(|_| response)
+    }
+    let socket = TcpStream::connect((address(machine), port)).await?;
+    let Some(connector) = security::connector() else { return on(socket, request).await };
+    socket.set_nodelay(true)?;
+    let name = address(machine).try_into().map_err(io::Error::other)?;
+    on(connector.connect(name, socket).await?, request).await
 }
 
 /// An open `Pipe` stream.

@@ -11,6 +11,7 @@ mod lower_factor;
 mod machines;
 mod network;
 mod rebuild;
+mod scaling;
 mod space;
 mod splits;
 
@@ -110,7 +111,18 @@ impl Injector<'_> {
     /// Completes the change and the split in progress, if any, and waits for full redundancy.
     pub(crate) fn finish_change(&mut self) -> Result<()> {
         splits::finish(self)?;
-        self.change.take().map_or(Ok(()), |(change, index)| changes::finish(self, change, index))
+        match self.change.take() {
+            Some((change, index)) => changes::finish(self, change, index),
+            None => self.reset_autoscaler(),
+        }
+    }
+
+    /// Ends the autoscaler's step, and leaves it on. Does nothing in a run without the autoscaler.
+    pub(crate) fn reset_autoscaler(&mut self) -> Result<()> {
+        match self.cluster.scales {
+            true => scaling::reset(self.cluster),
+            false => Ok(()),
+        }
     }
 
     fn start_archive(&mut self) -> Result<()> {

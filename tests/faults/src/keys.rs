@@ -1,9 +1,9 @@
 //! Single requests for keys that are outside the checked histories.
 
 use crate::cluster::TABLET_COUNT;
+use crate::connection::Channel;
 use bytes::Bytes;
 use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::{DeleteRequest, GetRequest, Level, PutRequest, WriteOptions};
 use treering_client::unstable::{tablet_of, token_of};

@@ -3,12 +3,13 @@
 use crate::ext4_image::{Ext4Image, PowerCutMethod};
 use crate::network::{CLIENT_PORT, DYNAMODB_PORT, MACHINE_COUNT, PEER_PORT, address};
 use crate::system::{PATIENCE, RUN_DIRECTORY, Result, poll, run};
+use crate::{provisioner, security};
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use treering_launcher::Process;
 
-/// The size of the disk of each machine.
+/// The size of the disk of each machine, in a short run.
 const DISKS_MIB: [u64; MACHINE_COUNT] = [256, 224, 384, 192, 320, 208];
 const BLOCK_BYTES: u64 = 4096;
 /// Small memtables make the node flush and compact during a short run.
@@ -24,6 +25,10 @@ pub(crate) struct Program {
     pub(crate) bug: Option<String>,
     /// True if a dead node is rebuilt within the run.
     pub(crate) rebuilds: bool,
+    /// True if the autoscaler is on during the rounds.
+    pub(crate) scales: bool,
+    /// The factor on the disks and on the time for moves. The data grows throughout a run.
+    pub(crate) size: u32,
 }
 
 /// How a node becomes part of the cluster.
@@ -41,13 +46,16 @@ pub(crate) struct Machine {
     directory: PathBuf,
     disk: Option<Ext4Image>,
     process: Option<Process>,
+    pub(crate) install_count: usize,
     start_count: usize,
     /// Set until the node has served for the first time.
     admission: Option<Admission>,
     /// The ID of the node, once it has served. It changes if the node rejoins after corruption.
     pub(crate) node: Option<u64>,
-    /// True once the node's removal has been requested, after which it exits by itself.
+    /// True once the node's removal has been requested or has occurred. It then exits by itself.
     pub(crate) is_leaving: bool,
+    /// True while the autoscaler may remove the node.
+    pub(crate) is_removable: bool,
     /// True from SIGTERM until the server has exited.
     is_stopping: bool,
 }
@@ -88,10 +96,12 @@ impl Machine {
             directory,
             disk: None,
             process: None,
+            install_count: 0,
             start_count: 0,
             admission: None,
             node: None,
             is_leaving: false,
+            is_removable: false,
             is_stopping: false,
         };
         machine.set_clock_skew(0)?;
@@ -100,15 +110,17 @@ impl Machine {
 
     /// Starts a new node on an empty disk.
     pub(crate) fn install(&mut self, admission: Admission) -> Result<()> {
-        self.disk = Some(Ext4Image::create(DISKS_MIB[self.index] << 20, &self.disk_path())?);
+        self.disk = Some(Ext4Image::create(self.disk_mib() << 20, &self.disk_path())?);
         self.admission = Some(admission);
+        self.install_count += 1;
         self.start()
     }
 
     /// Kills the node and discards its disk.
     pub(crate) fn destroy(&mut self) -> Result<()> {
         self.kill()?;
-        (self.disk, self.node, self.is_leaving) = (None, None, false);
+        (self.disk, self.node, self.admission) = (None, None, None);
+        (self.is_leaving, self.is_removable) = (false, false);
         Ok(())
     }
 
@@ -135,9 +147,13 @@ impl Machine {
         let [client, peer] =
             [CLIENT_PORT, PEER_PORT].map(|it| format!("{}:{it}", address(self.index)));
         command = treering_launcher::serve(command, &self.data_path(), [&client, &peer]);
-        command.args(["--insecure", "--threads", &threads, "--memory", MEMORY]);
+        command.args(["--threads", &threads, "--memory", MEMORY]);
+        command.args(security::node_flags().split(' '));
+        command.args(["--provisioner", &provisioner::setting()]);
         command.args(["--datacenter", &format!("dc{}", self.datacenter)]);
-        command.args(["--rack", &format!("rack{}", self.index)]);
+        // The autoscaler does not remove the last node of a rack.
+        let rack = if self.program.scales { 0 } else { self.index };
+        command.args(["--rack", &format!("rack{rack}")]);
         if self.admission != Some(Admission::Found) {
             let others = (0..MACHINE_COUNT).filter(|other| *other != self.index);
             let seeds: Vec<_> = others.map(|it| format!("{}:{PEER_PORT}", address(it))).collect();
@@ -164,6 +180,10 @@ impl Machine {
             return match status.code() {
                 Some(0) if std::mem::take(&mut self.is_stopping) => self.start().map(|()| false),
                 Some(1) if self.is_leaving => Ok(false),
+                Some(1) if self.is_removable && self.reports_removal() => {
+                    self.is_leaving = true;
+                    Ok(false)
+                }
                 Some(1) if self.admission.is_some() => self.start().map(|()| false),
                 _ => Err(format!("the server on machine {} exited: {status}", self.index).into()),
             };
@@ -174,6 +194,15 @@ impl Machine {
         let Some((node, _)) = words else { return Ok(false) };
         (self.node, self.admission) = (Some(node.parse()?), None);
         Ok(true)
+    }
+
+    fn reports_removal(&self) -> bool {
+        let log = fs::read_to_string(log_path(self.index)).unwrap_or_default();
+        log.lines().last().is_some_and(|it| it.contains("was removed from the cluster"))
+    }
+
+    fn disk_mib(&self) -> u64 {
+        DISKS_MIB[self.index] * u64::from(self.program.size)
     }
 
     /// Returns the mount point of the disk.
@@ -218,13 +247,17 @@ impl Machine {
         Ok(self.process()?.id())
     }
 
+    /// Does nothing if the node has left the cluster.
     pub(crate) fn signal(&self, signal: libc::c_int) -> Result<()> {
+        if self.is_leaving {
+            return Ok(());
+        }
         Ok(self.process()?.signal(signal)?)
     }
 
     /// Returns true if the kernel reports the main thread as stopped by a signal.
     pub(crate) fn is_paused(&self) -> Result<bool> {
-        Ok(self.process()?.thread_states().starts_with('T'))
+        Ok(!self.is_leaving && self.process()?.thread_states().starts_with('T'))
     }
 
     /// Sets the offset of the wall clock. A running server sees it within 2 s.
@@ -237,7 +270,7 @@ impl Machine {
     /// Allocates all free space of the disk.
     pub(crate) fn fill_disk(&self) {
         // The command is expected to fail, and keeps the blocks that it could allocate.
-        let (size_mib, disk) = (DISKS_MIB[self.index], self.disk_path());
+        let (size_mib, disk) = (self.disk_mib(), self.disk_path());
         let _ = run(&format!("fallocate -l {size_mib}MiB {}/filler", disk.display()));
     }
 

@@ -21,9 +21,11 @@ mod machine;
 mod network;
 mod operator;
 mod pacer;
+mod provisioner;
 mod raft;
 mod run;
 mod schedule;
+mod security;
 mod system;
 mod tally;
 
@@ -31,7 +33,9 @@ use clap::Parser;
 use cluster::Engine;
 use machine::Program;
 use parking_lot::Mutex;
-use schedule::{Change, Kinds, full_kinds, name, quick_kinds, round_kinds, trial_kinds};
+use schedule::{
+    Change, Kinds, full_kinds, name, quick_kinds, round_kinds, scaling_kinds, trial_kinds,
+};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -43,7 +47,7 @@ use system::Result;
 #[command(after_help = "Exit codes: 0 passed, 1 failed, 2 invalid arguments, 3 a requirement is \
                         missing, 4 inconclusive")]
 struct Arguments {
-    /// Seed of the first run; each further run uses the next one
+    /// Seed of the first run; each further run uses the next one. Odd seeds have every feature
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Number of runs; with --planted, the limit for each bug
@@ -150,10 +154,10 @@ fn execute(arguments: &Arguments) -> Result<Exit> {
     let server = std::path::absolute(server)?;
     if arguments.isolated {
         let rebuilds = arguments.kinds().contains(&name(Change::Rebuild));
-        return run::run(
-            arguments,
-            &Program { path: server, bug: arguments.bug.clone(), rebuilds },
-        );
+        let scales = !arguments.kinds().is_disjoint(&scaling_kinds());
+        let (bug, size) = (arguments.bug.clone(), 1 + (arguments.secs / 600) as u32);
+        let program = Program { path: server, bug, rebuilds, scales, size };
+        return run::run(arguments, &program);
     }
     let mut missing = system::missing_requirements();
     // A server without planted bugs ignores the variable, and fails on the unknown command. Without

@@ -2,6 +2,7 @@
 
 use crate::cluster::{Cluster, Progress};
 use crate::network::{CLIENT_PORT, address};
+use crate::security::command_flags;
 use std::path::Path;
 
 /// A command that `treering status` advises, and the sentence that introduces it.
@@ -24,7 +25,8 @@ pub(crate) fn run(program: &Path, arguments: &str) -> Result<String, String> {
 impl Cluster {
     /// Like [`run`], through the node on `machine`.
     pub(crate) fn command(&self, machine: usize, arguments: &str) -> Result<String, String> {
-        run(&self.program, &format!("{arguments} --node {}:{CLIENT_PORT}", address(machine)))
+        let (address, flags) = (address(machine), command_flags());
+        run(&self.program, &format!("{arguments} --node {address}:{CLIENT_PORT}{flags}"))
     }
 
     /// Returns the output of `treering status`, and the remedies in it.

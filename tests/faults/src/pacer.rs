@@ -3,7 +3,7 @@
 use crate::Arguments;
 use crate::inject::Injector;
 use crate::load::Load;
-use crate::schedule::{draw_rounds, draw_trials, round_kinds};
+use crate::schedule::{Round, draw_rounds, draw_trials, name, round_kinds};
 use crate::system::Result;
 use std::time::Duration;
 use treering_random::Random;
@@ -58,8 +58,12 @@ impl Pacer<'_> {
                     injector.finish_change()?;
                 }
                 let is_new = round.names().any(|name| !injector.tally.has_fired(&name));
-                if is_new && !self.arguments.quick || self.needs_more() {
+                if self.needs_more() {
                     injector.run_round(round)?;
+                } else if is_new && !self.arguments.quick {
+                    // A change can take a minute, so it is not repeated for another fault's sake.
+                    let change = round.change.filter(|it| !injector.tally.has_fired(&name(it)));
+                    injector.run_round(Round { change, ..round })?;
                 }
             }
         }

@@ -8,10 +8,10 @@ use crate::load::Load;
 use crate::machine::{Program, log_path};
 use crate::network::{MACHINE_COUNT, Network};
 use crate::pacer::Pacer;
-use crate::schedule::{round_kinds, trial_kinds};
+use crate::schedule::{has_every_feature, round_kinds, trial_kinds};
 use crate::system::{self, Result};
 use crate::tally::Tally;
-use crate::{Arguments, Exit, dynamodb};
+use crate::{Arguments, Exit, dynamodb, security};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -38,6 +38,9 @@ struct Run<'a> {
 /// is a verdict.
 pub(crate) fn run(arguments: &Arguments, program: &Program) -> Result<Exit> {
     system::mount_private_directories()?;
+    if has_every_feature(arguments.seed) {
+        security::enable()?;
+    }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _context = runtime.enter();
@@ -92,6 +95,7 @@ impl Run<'_> {
                 injector.cluster.expand(sizes[1].node_count, sizes[1].datacenter_count)?;
             }
         }
+        injector.reset_autoscaler()?;
         pacer.run_rounds(&mut injector)?;
         if pacer.has_caught_bug() {
             return Ok(());

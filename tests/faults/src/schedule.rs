@@ -74,6 +74,8 @@ pub(crate) enum Change {
     SmallDisk,
     FullNode,
     Neighbor,
+    ScaleUp,
+    ScaleDown,
 }
 
 /// A prediction of a command, on which the suite acts during the faults.
@@ -133,13 +135,27 @@ pub(crate) fn full_kinds(seed: u64) -> Kinds {
     let mut omitted =
         [Impairment::Crash, Impairment::Hang, Impairment::OneFullDisk].map(name).to_vec();
     omitted.remove(seed as usize % omitted.len());
+    if !has_every_feature(seed) {
+        omitted.extend(scaling_kinds());
+    }
     &(&trial_kinds() | &round_kinds()) - &Kinds::from_iter(omitted)
+}
+
+/// Returns true if a run also has TLS, tokens and the autoscaler, which are off by default.
+pub(crate) fn has_every_feature(seed: u64) -> bool {
+    seed % 2 == 1
+}
+
+/// Returns the kinds that need the autoscaler.
+pub(crate) fn scaling_kinds() -> Kinds {
+    [Change::ScaleUp, Change::ScaleDown].map(name).into()
 }
 
 /// Returns the kinds that take only seconds, and have no time limit that a busy machine could miss.
 pub(crate) fn quick_kinds() -> Kinds {
     use {Change::*, Statement::*};
-    let changes = [FileCorruption, Rebuild, SmallDisk, FullNode, Neighbor].map(name);
+    let changes =
+        [FileCorruption, Rebuild, SmallDisk, FullNode, Neighbor, ScaleUp, ScaleDown].map(name);
     &round_kinds() - &changes.into_iter().chain([CanStop, Restore].map(name)).collect()
 }
 
@@ -170,7 +186,7 @@ pub(crate) fn draw_trials(random: &mut Random) -> Vec<Trial> {
     trials
 }
 
-/// Returns rounds that contain 3 splits, 4 statements, and every other kind of their faults once.
+/// Returns rounds that contain 3 splits, 4 statements, and every other kind of their faults.
 pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
     use {Change::*, MachineFault::*, NetworkFault::*, Statement::*};
     let machine = [Kill, Pause, FullDisk, PowerCut, TotalPowerCut, DatacenterLoss, LeaderLoss];
@@ -206,6 +222,10 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
         rounds.insert(free.expect("2 rounds have no change"), alone(Rebuild));
         for change in [SmallDisk, FullNode, Neighbor] {
             rounds.insert(random.below(rounds.len() as u64) as usize, alone(change));
+        }
+        for change in [ScaleUp, ScaleDown] {
+            let round = Round { machine: Some(*random.pick(&machine)), ..alone(change) };
+            rounds.insert(random.below(rounds.len() as u64) as usize, round);
         }
         return rounds;
     }

@@ -96,6 +96,9 @@ pub(crate) fn missing_requirements() -> Vec<String> {
     missing
 }
 
+/// With less idle CPU time, the machine may be the cause of a missed limit.
+pub(crate) const IDLE_PERCENT_MIN: u64 = 5;
+
 /// The CPU time of the whole machine, in clock ticks.
 #[derive(Clone, Copy)]
 pub(crate) struct CpuTime {

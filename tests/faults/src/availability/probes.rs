@@ -5,9 +5,10 @@
 
 use super::recovery::{Attempt, METADATA, Outcome, REQUESTS, Requirement};
 use crate::cluster::{Engine, Progress, REPLICATION_FACTOR, require};
-use crate::connection::channel;
+use crate::connection::{Channel, channel};
 use crate::keys::PlainKey;
 use crate::network::{CLIENT_PORT, address};
+use crate::security::client_options;
 use crate::system::Result;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -17,7 +18,6 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::Client;
 use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::{CreateKeyspaceRequest, DropKeyspaceRequest, Level};
@@ -86,7 +86,8 @@ impl Probes {
         is_sampling: bool,
     ) -> Result<()> {
         let addresses = machines.iter().map(|it| format!("{}:{CLIENT_PORT}", address(*it)));
-        let client = Handle::current().block_on(Client::connect(addresses))?;
+        let client =
+            Handle::current().block_on(Client::connect_with(addresses, client_options()))?;
         let interval = if is_sampling { SAMPLE_INTERVAL } else { REQUEST_INTERVAL };
         self.add_requests("the client", &Route::Client(client), engines, interval);
         Ok(())

@@ -1,9 +1,9 @@
 //! Decides whether a lack of CPU time, instead of the cluster, may have caused a missed limit.
 
+use crate::system::IDLE_PERCENT_MIN;
 use std::fmt;
 use std::time::Duration;
 
-const IDLE_PERCENT_MIN: u64 = 5;
 const LAG_MAX: Duration = Duration::from_secs(1);
 const MEDIAN_MAX: Duration = Duration::from_millis(500);
 

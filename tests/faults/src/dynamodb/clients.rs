@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use treering_random::Random;
 
+const CLOCK_ERRORS: [&str; 2] = ["Signature expired", "Signature not yet current"];
 /// The workload runs at this fraction of the rate, because each write also updates indexes.
 const RATE_DIVISOR: u32 = 10;
 /// Transactions queue for the shards of the stream. On a slow machine, more would only time out.
@@ -113,6 +114,9 @@ impl Clients {
                     return Outcome::NotApplied;
                 }
                 Err(Failure::Rejected(it)) if it.contains("ThrottlingException") => {}
+                // A node that restarts alone with a skewed clock has no better time yet.
+                Err(Failure::Rejected(it)) if CLOCK_ERRORS.iter().any(|text| it.contains(text)) => {
+                }
                 Err(Failure::Rejected(_)) => return Outcome::UnexpectedError,
             }
             pause(random).await;

@@ -1,10 +1,10 @@
 //! Sends single attempts to the DynamoDB port of a machine, each on a new connection.
 
+use crate::connection::exchange;
 use crate::network::{DYNAMODB_PORT, address};
+use crate::security::signature_headers;
 use serde_json::Value;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_OPERATIONS: [&str; 3] = ["DescribeStream", "GetShardIterator", "GetRecords"];
@@ -35,20 +35,17 @@ pub(super) async fn call(
     let invocation = invocation.map_or(String::new(), |id| {
         format!("amz-sdk-invocation-id: 00000000-0000-4000-8000-{id:012}\r\n")
     });
+    let target = format!("DynamoDB{service}_20120810.{operation}");
+    let signature = signature_headers(&host, &target, &body);
     let request = format!(
-        "POST / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{invocation}\
-         x-amz-target: DynamoDB{service}_20120810.{operation}\r\n\
+        "POST / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{invocation}{signature}\
+         x-amz-target: {target}\r\n\
          content-type: application/x-amz-json-1.0\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let mut response = String::new();
-    let exchange = async {
-        let mut socket = TcpStream::connect(host).await?;
-        socket.write_all(request.as_bytes()).await?;
-        socket.read_to_string(&mut response).await
-    };
-    let result = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
-    result.unwrap_or_else(|it| Err(it.into())).map_err(|it| Failure::Unknown(it.to_string()))?;
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, exchange(machine, DYNAMODB_PORT, &request));
+    let result = result.await.unwrap_or_else(|it| Err(it.into()));
+    let response = result.map_err(|it| Failure::Unknown(it.to_string()))?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
     match (head.split(' ').nth(1), serde_json::from_str(body)) {
         (Some("200"), Ok(output)) => Ok(output),

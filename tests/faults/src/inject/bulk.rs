@@ -1,10 +1,10 @@
 //! The keyspace whose data fills disks.
 
+use crate::connection::Channel;
 use crate::keys::PlainKey;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::proto::Level;
 use treering_random::Random;
 

@@ -2,14 +2,13 @@
 
 use super::Injector;
 use crate::cluster::{Cluster, Progress, require};
-use crate::connection::channel;
+use crate::connection::{Channel, channel};
 use crate::keys::PlainKey;
 use crate::schedule::Statement;
 use crate::system::Result;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::{ChangeNodeRequest, Level};
 
@@ -121,6 +120,7 @@ fn attempt(cluster: &Cluster, probes: Vec<Probe>) -> (Vec<Probe>, Vec<(Probe, St
 /// Repeats each of `pending` until it succeeds, and leaves those that do not.
 fn await_success(cluster: &mut Cluster, pending: &mut Vec<Probe>) -> Result<Progress> {
     cluster.wait_within(RECOVERY_TIMEOUT, "the requests that worked before the stop", |cluster| {
+        pending.retain(|probe| !cluster.machines[probe.machine()].is_leaving);
         let (_, failing) = attempt(cluster, std::mem::take(pending));
         let reason = format!("{} fail, such as {:?}", failing.len(), failing.first());
         pending.extend(failing.into_iter().map(|(probe, _)| probe));

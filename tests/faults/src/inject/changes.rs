@@ -1,6 +1,6 @@
 //! Changes after which the cluster has to copy tablets. They continue during later rounds.
 
-use super::{Injector, corruption, rebuild, space};
+use super::{Injector, corruption, rebuild, scaling, space};
 use crate::cluster::{Cluster, REPLICATION_FACTOR, require};
 use crate::machine::Admission;
 use crate::network::MACHINE_COUNT;
@@ -22,11 +22,14 @@ pub(super) fn begin(injector: &mut Injector<'_>, change: Change) -> Result<(Chan
         Change::Rebuild | Change::SmallDisk | Change::FullNode | Change::Neighbor => {
             rebuild::choose_victim(injector)?
         }
+        Change::ScaleUp => scaling::begin_growth(injector)?,
+        Change::ScaleDown => scaling::begin_shrink(injector)?,
         _ => members[0],
     };
     injector.cluster.note(format!("{change:?} of machine {index}"));
     let machine = &mut injector.cluster.machines[index];
     match (change, machine.node) {
+        (Change::ScaleUp | Change::ScaleDown, _) => {}
         (_, None) | (Change::Join, _) => machine.install(Admission::Join)?,
         (Change::Replacement, Some(node)) => {
             machine.destroy()?;
@@ -58,8 +61,11 @@ pub(super) fn finish(injector: &mut Injector<'_>, change: Change, index: usize) 
         Change::SmallDisk | Change::FullNode | Change::Neighbor => {
             space::finish(injector.cluster, index)?
         }
+        Change::ScaleUp => scaling::finish_growth(injector.cluster, index)?,
+        Change::ScaleDown => scaling::finish_shrink(injector.cluster, index)?,
         Change::Join | Change::Replacement => {}
     }
+    injector.reset_autoscaler()?;
     // This also verifies that the cluster consists of exactly the expected nodes.
     injector.cluster.await_redundancy()?;
     injector.cluster.wait("the status to show no problem", |cluster| cluster.has_no_problem())?;
@@ -72,7 +78,7 @@ pub(super) fn finish(injector: &mut Injector<'_>, change: Change, index: usize) 
 }
 
 /// Drains and removes a node as the manual describes.
-fn remove(injector: &mut Injector<'_>, index: usize) -> Result<()> {
+pub(super) fn remove(injector: &mut Injector<'_>, index: usize) -> Result<()> {
     let node = injector.cluster.machines[index].node.ok_or("the machine has no node")?;
     let other = injector.cluster.members().into_iter().find(|it| *it != index).unwrap_or(index);
     injector.cluster.wait("a drain to be accepted", |cluster| drain(cluster, other, node))?;

@@ -5,13 +5,13 @@
 
 use super::{Injector, splits};
 use crate::cluster::{Cluster, Engine, Progress, REPLICATION_FACTOR, gauge, require};
+use crate::connection::exchange;
 use crate::network::{CLIENT_PORT, address};
 use crate::schedule::Trial;
-use crate::system::{CpuTime, PATIENCE, Result};
+use crate::security::{bearer, client_options};
+use crate::system::{CpuTime, IDLE_PERCENT_MIN, PATIENCE, Result};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -30,8 +30,6 @@ const LOADER_COUNT: u64 = 16;
 const INTERVAL: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 const REWRITTEN_PERCENT_MAX: f64 = 5.0;
-/// With less idle CPU time, the machine may be the cause of a pause.
-const IDLE_PERCENT_MIN: u64 = 5;
 /// The counters of all bytes that a node passes to its storage engine.
 const WRITE_METRICS: [&str; 2] =
     ["treering_engine_written_bytes_total ", "treering_engine_bulk_loaded_bytes_total "];
@@ -139,7 +137,9 @@ impl Subject {
     fn load(cluster: &mut Cluster, name: &str) -> Result<Subject> {
         let addresses = cluster.members().into_iter();
         let addresses = addresses.map(|it| format!("{}:{CLIENT_PORT}", address(it)));
-        let keyspace = Handle::current().block_on(Client::connect(addresses))?.keyspace(name);
+        let client =
+            Handle::current().block_on(Client::connect_with(addresses, client_options()))?;
+        let keyspace = client.keyspace(name);
         let put = |(key, value)| {
             let keyspace = keyspace.clone();
             async move { keyspace.put(key, value).await }
@@ -201,12 +201,11 @@ impl Subject {
 /// Returns the sum of the [`WRITE_METRICS`] of all nodes.
 fn written_bytes(cluster: &Cluster) -> Result<u64> {
     let mut sum = 0;
+    let header = bearer().map_or(String::new(), |it| format!("authorization: {it}\r\n"));
+    let request = format!("GET /metrics HTTP/1.0\r\n{header}\r\n");
     for machine in cluster.members() {
-        let mut stream = TcpStream::connect(format!("{}:{CLIENT_PORT}", address(machine)))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page)?;
+        let page = tokio::time::timeout(PATIENCE, exchange(machine, CLIENT_PORT, &request));
+        let page = cluster.runtime.block_on(page)??;
         for name in WRITE_METRICS {
             let value = page.lines().find_map(|line| line.strip_prefix(name));
             sum += value.ok_or(format!("machine {machine} lacks {name}"))?.parse::<u64>()?;

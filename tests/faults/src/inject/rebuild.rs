@@ -37,10 +37,7 @@ pub(super) fn choose_victim(injector: &mut Injector<'_>) -> Result<usize> {
     loop {
         let (members, _) = injector.draw_members();
         let cluster = &mut *injector.cluster;
-        let datacenter = |machine: &usize| cluster.machines[*machine].datacenter;
-        let has_neighbor =
-            |own: &usize| members.iter().any(|it| it != own && datacenter(it) == datacenter(own));
-        let victim = members.iter().copied().find(has_neighbor);
+        let victim = members.iter().copied().find(|it| has_neighbor(cluster, *it));
         if let Some(victim) = victim.filter(|_| members.len() > REPLICATION_FACTOR) {
             return Ok(victim);
         }
@@ -52,9 +49,16 @@ pub(super) fn choose_victim(injector: &mut Injector<'_>) -> Result<usize> {
     }
 }
 
+/// Returns true if the datacenter of `machine` has another node.
+pub(super) fn has_neighbor(cluster: &Cluster, machine: usize) -> bool {
+    let datacenter = |index: usize| cluster.machines[index].datacenter;
+    cluster.members().into_iter().any(|it| it != machine && datacenter(it) == datacenter(machine))
+}
+
 /// Kills a node and waits for the rebuild. The node then returns, or is removed.
 pub(super) fn lose_node(injector: &mut Injector<'_>, victim: usize, node: u64) -> Result<()> {
     let cluster = &mut *injector.cluster;
+    let replacement = cluster.spare_machine().filter(|_| cluster.scales);
     cluster.machines[victim].kill()?;
     let (killed_at, other) = (cluster.now(), cluster.contact());
     let mut countdown = Countdown::default();
@@ -78,6 +82,11 @@ pub(super) fn lose_node(injector: &mut Injector<'_>, victim: usize, node: u64) -
         .tally
         .measurements
         .push(format!("recovery from Rebuild: all replicas after {elapsed_s:.1} s"));
+    if let Some(machine) = replacement {
+        cluster.wait("the autoscaler to replace a dead node", |cluster| {
+            require(cluster.machines[machine].node.is_some(), "no node has joined")
+        })?;
+    }
     // Only live replicas can serve a scan at ALL.
     cluster.keyspaces().into_iter().try_for_each(|it| cluster.read_keyspace(it).map(drop))?;
     if injector.random.one_in(2) {

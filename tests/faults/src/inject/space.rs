@@ -1,18 +1,18 @@
 //! Leaves one node too little disk space for its replicas, while the others have room.
 
 use super::{Injector, bulk, machines};
-use crate::cluster::{Cluster, REPLICATION_FACTOR, require};
+use crate::cluster::{Cluster, Engine, REPLICATION_FACTOR, require};
 use crate::machine::LogTail;
 use crate::operator::Remedy;
 use crate::schedule::Change;
-use crate::system::Result;
+use crate::system::{CpuTime, IDLE_PERCENT_MIN, Result};
 use std::time::Duration;
-use treering_client::proto::{Level, Segment};
+use treering_client::proto::{KeyspaceStatus, Level, Segment, StatusResponse};
 
 const TABLET_COUNT: u32 = 16;
 const VALUE_BYTES: usize = 32 << 10;
-/// It keeps the writes slower than the moves.
-const BATCH_PAUSE: Duration = Duration::from_millis(100);
+/// The growth of the victim's data. It fills a small disk in about 10 s, and moves take less.
+const GROWTH_BYTES_PER_S: f64 = (3 << 19) as f64;
 /// The free space of a small disk. Its node would get more data than that with its weight.
 const ROOM_BYTES: usize = 20 << 20;
 /// The data of a node whose disk becomes full.
@@ -21,15 +21,20 @@ const SHARE_BYTES: usize = 8 << 20;
 /// Writes more than fits on the victim's disk. Its replicas must leave before the disk is full.
 pub(super) fn overflow(injector: &mut Injector<'_>, victim: usize) -> Result<()> {
     injector.cluster.machines[victim].shrink_disk(ROOM_BYTES as u64)?;
-    let log = LogTail::new(victim)?;
+    let (log, cpu_time) = (LogTail::new(victim)?, CpuTime::now()?);
     load(injector, victim, ROOM_BYTES + ROOM_BYTES / 8)?;
+    let idle_percent = CpuTime::now()?.idle_percent_since(cpu_time);
     let node = injector.cluster.machines[victim].node;
     let nodes = injector.cluster.status(victim).unwrap_or_default().nodes;
     let is_limited = nodes.iter().any(|it| Some(it.id) == node && it.is_limited_by_space);
     await_relief(injector, Change::SmallDisk, victim, &[])?;
     let was_full = machines::reports_full_disk(&log);
     if was_full {
-        injector.tally.violations.push(format!("Filled: the small disk of machine {victim}"));
+        let text = format!("Filled: the disk of machine {victim}, with CPUs {idle_percent}% idle");
+        match idle_percent < IDLE_PERCENT_MIN {
+            true => injector.tally.undecided.push(text),
+            false => injector.tally.violations.push(text),
+        }
     }
     injector.count(Change::SmallDisk, is_limited || was_full);
     Ok(())
@@ -70,27 +75,36 @@ fn other_member(cluster: &Cluster, victim: usize) -> usize {
     cluster.members().into_iter().find(|it| *it != victim).unwrap_or(victim)
 }
 
+fn bulk_keyspace(status: &StatusResponse) -> Option<&KeyspaceStatus> {
+    status.keyspaces.iter().find(|it| it.name == bulk::KEYSPACE)
+}
+
 /// Writes a new keyspace, of which the victim's share is `share_bytes`.
 fn load(injector: &mut Injector<'_>, victim: usize, share_bytes: usize) -> Result<()> {
     let (cluster, random) = (&mut *injector.cluster, &mut injector.random);
     let (engine, node) = (*random.pick(&cluster.engines), cluster.machines[victim].node);
     cluster.create_keyspace(bulk::KEYSPACE, engine, TABLET_COUNT)?;
-    let keyspaces = cluster.status(cluster.contact())?.keyspaces;
-    let tablets =
-        keyspaces.iter().filter(|it| it.name == bulk::KEYSPACE).flat_map(|it| &it.tablets);
+    let status = cluster.status(cluster.contact())?;
+    let tablets = bulk_keyspace(&status).into_iter().flat_map(|it| &it.tablets);
     let held_count = tablets.filter(|it| it.members.iter().any(|id| Some(*id) == node)).count();
     // Each of the other nodes must have room for all of it.
     let total_bytes = share_bytes * (TABLET_COUNT as usize) / held_count.max(1);
     let total_bytes = total_bytes.min(REPLICATION_FACTOR * share_bytes);
     cluster.note(format!("writing {} MiB with the {} engine", total_bytes >> 20, engine.name()));
     let members = cluster.members();
-    for _ in 0..total_bytes / (bulk::BATCH_COUNT * VALUE_BYTES) {
+    // A Raft replica also keeps each value in its log.
+    let copy_count = held_count * if engine == Engine::Raft { 2 } else { 1 };
+    let batch_bytes = bulk::BATCH_COUNT * VALUE_BYTES;
+    let stored_bytes = batch_bytes * copy_count / TABLET_COUNT as usize;
+    let interval = Duration::from_secs_f64(stored_bytes as f64 / GROWTH_BYTES_PER_S);
+    for _ in 0..total_bytes / batch_bytes {
+        let due = cluster.now() + interval;
         cluster.wait("a batch to be written", |cluster| {
             cluster.call(*random.pick(&members), async |channel| {
                 bulk::put_batch(channel, VALUE_BYTES, Level::Quorum, random).await
             })
         })?;
-        std::thread::sleep(BATCH_PAUSE);
+        std::thread::sleep(due.saturating_sub(cluster.now()));
     }
     cluster.note("the data is written");
     Ok(())
@@ -120,8 +134,7 @@ fn await_relief(
         require(remedies.is_empty(), format!("after {followed:?}, the status is\n{text}"))?;
         let status = cluster.status_at_rest()?;
         // This does not rely on the status. A Raft write cannot wait for all replicas.
-        let is_raft =
-            status.keyspaces.iter().any(|it| it.name == bulk::KEYSPACE && it.engine == "raft");
+        let is_raft = bulk_keyspace(&status).is_some_and(|it| it.engine == "raft");
         let level = if is_raft { Level::Quorum } else { Level::All };
         cluster.call(other, async |it| bulk::put_batch(it, VALUE_BYTES, level, random).await)?;
         let mut tablets = (0..TABLET_COUNT).map(|index| Segment { index, count: TABLET_COUNT });

@@ -2,11 +2,10 @@
 
 use super::Injector;
 use crate::cluster::{Cluster, require};
-use crate::connection::channel;
+use crate::connection::{Channel, channel};
 use crate::schedule::Split;
 use crate::system::Result;
 use tonic::Status;
-use tonic::transport::Channel;
 use treering_client::proto::SetTabletsRequest;
 use treering_client::proto::tablet_admin_client::TabletAdminClient;
 
