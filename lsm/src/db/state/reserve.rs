@@ -27,6 +27,15 @@ impl DbInner {
         })
     }
 
+    /// Returns true if a delete of `bytes` should let background work go first, although it fits in
+    /// its share. Other programs or the deletes before a restart may have taken the part of the
+    /// reserve that compactions need.
+    pub(crate) fn defers_delete(&self, space: &Assessment, bytes: u64) -> bool {
+        let available_bytes = space.capacity.available_bytes() + space.usage.reserved_bytes;
+        available_bytes < bytes + space.capacity.reserve_bytes / 2
+            && matches!(self.schedule.errors(), (None, None))
+    }
+
     /// Returns true if `bytes` fit in the share of the marked writes, whatever deletes have taken
     /// of their own.
     pub(crate) fn fits_marked_share(&self, space: &Assessment, bytes: u64) -> bool {

@@ -123,6 +123,8 @@ pub struct Stats {
     /// [quota](crate::Options::disk_quota) leave after pending flushes and compactions, and the
     /// reserve. A write needs room for 3 times its size.
     pub disk_headroom_bytes: u64,
+    /// The disk space in bytes that is reserved for compactions and deletes.
+    pub disk_reserve_bytes: u64,
     /// Entries that were kept because the compaction filter failed on them.
     pub filter_failures: u64,
     /// Compactions that were rerun without their compaction filter because a snapshot was taken
@@ -241,6 +243,7 @@ impl DbInner {
             change_log_bytes: self.change_log.as_ref().map_or(0, |changes| changes.file_bytes()),
             disk_bytes: space.usage.file_bytes() + self.replayed_wal_bytes(),
             disk_headroom_bytes: space.capacity.headroom_bytes.max(0) as u64,
+            disk_reserve_bytes: space.capacity.reserve_bytes,
             filter_failures,
             filter_redone,
             stall: throttle_time + stall_time,

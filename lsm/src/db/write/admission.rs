@@ -281,7 +281,16 @@ impl DbInner {
         loop {
             self.check_accepts(class)?;
             if self.has_space(&space, bytes + std::mem::take(&mut slack_bytes), class) {
-                return Ok(space);
+                if class != WriteClass::Delete || !self.defers_delete(&space, bytes) {
+                    return Ok(space);
+                }
+                waiting_delete.get_or_insert_with(|| WaitingDelete::new(&self.space));
+                stall.get_or_insert_with(|| self.begin_stall());
+                if !self.wait_for_space(&space, JOB_WAIT).unwrap_or(false) {
+                    return Ok(space);
+                }
+                space = self.assess_space();
+                continue;
             }
             let needs_headroom = bytes > class.share_bytes(space.capacity.reserve_bytes);
             if matches!(class, WriteClass::Delete | WriteClass::RangeDelete) && !needs_headroom {

@@ -376,3 +376,31 @@ fn tombstones_under_operands_that_fail_to_merge_are_not_rewritten_for_ever() {
     assert!((0..5000).any(|number| fixture.db.delete(&value(number, 1000)).is_err()));
     assert!(fixture.db.stats().compaction_count < 100, "{}", fixture.db.stats());
 }
+
+/// Fills a disk, leaves at most `free_bytes` of it, and deletes `count` keys after each of
+/// `restart_count` restarts. Returns the least free space, in percent of the reserve.
+fn delete_between_restarts(free_bytes: u64, restart_count: u64, count: u64) -> u64 {
+    let mut fixture = open_on_disk_of(8 * MIB, &Options::default());
+    fill_up(fixture.db.default_keyspace(), 500);
+    let reserve_bytes = fixture.db.stats().disk_reserve_bytes;
+    let free_bytes = free_bytes.min(fixture.disk.free_bytes(Path::new("/db")).unwrap());
+    fixture.disk.set_free_bytes(Some(free_bytes));
+    // Each open begins a new share, and the deletes take less than one.
+    for first in (0..restart_count).map(|round| round * count) {
+        fixture = fixture.reopen(&Options::default());
+        (first..first + count).for_each(|number| fixture.db.delete(&value(number, 500)).unwrap());
+    }
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+    fixture.disk.take_free_bytes_min() * 100 / reserve_bytes
+}
+
+#[test]
+fn deletes_between_restarts_cannot_exhaust_the_reserve() {
+    let free_percent = delete_between_restarts(u64::MAX, 60, 20);
+    assert!(free_percent >= 25, "{free_percent}");
+}
+
+#[test]
+fn deletes_leave_compactions_what_another_program_has_left_of_the_reserve() {
+    delete_between_restarts(300 << 10, 12, 90);
+}

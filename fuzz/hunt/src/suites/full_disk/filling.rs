@@ -103,7 +103,10 @@ fn execute(
         Operation::Reopen => driver.reopen()?,
         Operation::AddPin => driver.add_pin()?,
         Operation::ReleasePins => driver.release_pins()?,
-        Operation::TakeHeadroom => driver.volume.take_headroom()?,
+        Operation::TakeHeadroom => {
+            let reserve_bytes = driver.db().stats().disk_reserve_bytes;
+            driver.volume.take_headroom(reserve_bytes)?;
+        }
         Operation::TakeReserve => {
             driver.volume.take_reserve(*driver.random.pick(&[0, 0, 5_000, capacity_bytes / 64]))?;
             driver.counters.record_fault("reserve_taken", 1);

@@ -144,11 +144,13 @@ impl Volume {
         Ok((sizes.sum::<io::Result<u64>>()?, self.disk.free_bytes(directory)?))
     }
 
-    /// Lets the other program take space within the limits under which deletes must still work.
-    pub(super) fn take_headroom(&mut self) -> Result<(), Stop> {
+    /// Lets the other program take space within the limits under which deletes must still work. It
+    /// leaves 1/8 of the volume free, and half of the database's reserve, which compactions need.
+    pub(super) fn take_headroom(&mut self, reserve_bytes: u64) -> Result<(), Stop> {
         let volume_bytes = self.size_bytes;
+        let kept_bytes = (volume_bytes / 8).max(reserve_bytes / 2);
         self.resize_other_file(|bytes, free_bytes| {
-            (bytes + free_bytes.saturating_sub(volume_bytes / 8)).min(volume_bytes / 4).max(bytes)
+            (bytes + free_bytes.saturating_sub(kept_bytes)).min(volume_bytes / 4).max(bytes)
         })
     }
 
