@@ -1817,6 +1817,9 @@ pub struct NodeLoad {
     /// Measured about every 10 s. Set only if `StatusRequest.is_local` is true.
     #[prost(message, repeated, tag = "9")]
     pub tablet_sizes: ::prost::alloc::vec::Vec<TabletSizes>,
+    /// The part of `disk_capacity_bytes` that the storage engine keeps for compactions and deletes.
+    #[prost(uint64, tag = "10")]
+    pub disk_reserve_bytes: u64,
 }
 /// The approximate sizes of one node's replicas of a keyspace, in SST and blob files.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

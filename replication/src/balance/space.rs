@@ -26,6 +26,9 @@ const REST_US: u64 = 30_000_000;
 const HORIZON_US: u64 = 10_000_000;
 /// Its rate is measured over periods from this long, which spans 2 reports, to the horizon.
 const RATE_SPAN_US_MIN: u64 = 2_000_000;
+/// Gossip does not carry the reserve of the storage engine. It is taken to be this large, or half of
+/// a smaller disk, to decide whether a disk needs a closer look.
+const RESERVE_BYTES_ESTIMATE: u64 = 512 << 20;
 /// The intervals of planning, normally and while data moves or grows fast.
 const INTERVAL: Duration = Duration::from_secs(10);
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +50,9 @@ pub struct SpacePolicy {
     overheads: BTreeMap<NodeId, VecDeque<(u64, f64)>>,
     /// The recently gossiped sizes of the nodes' data, oldest first.
     usage: VecDeque<(u64, BTreeMap<NodeId, u64>)>,
+    /// The share by which the cluster's data grows within [`HORIZON_US`], at its highest recent
+    /// rate.
+    growth: f64,
     resting_since_us: Option<u64>,
     plan_count: usize,
 }
@@ -65,10 +71,12 @@ impl SpacePolicy {
         self.usage.push_back((now_us, known().map(|it| (it.0, it.1.disk_used_bytes)).into_map()));
         let total_bytes: u64 = known().map(|(_, it)| it.disk_used_bytes).sum();
         let is_moving = has_moves_left(cluster);
-        let growth = self.growth();
+        self.growth = self.measure_growth();
         let may_fill = |(_, load): (NodeId, NodeLoad)| {
             let bytes = if is_moving { total_bytes } else { load.disk_used_bytes };
-            growth * bytes as f64 > FILL_RETURN_MAX * load.disk_capacity_bytes as f64
+            let reserve_bytes = RESERVE_BYTES_ESTIMATE.min(load.disk_capacity_bytes / 2);
+            let capacity_bytes = (load.disk_capacity_bytes - reserve_bytes) as f64;
+            (1.0 + self.growth) * bytes as f64 > FILL_RETURN_MAX * capacity_bytes
         };
         let is_needed = known().filter(|it| it.1.disk_capacity_bytes > 0).any(may_fill)
             || cluster.keyspaces().any(|(_, it)| !it.limits().is_empty());
@@ -78,24 +86,22 @@ impl SpacePolicy {
 
     /// Returns true if the data grows so fast that a late plan could let a disk fill.
     pub fn is_growing_fast(&self) -> bool {
-        self.growth() > 1.0 + GAIN_MIN
+        self.growth > GAIN_MIN
     }
 
-    /// Returns the factor by which the cluster's data grows within [`HORIZON_US`], at its highest
-    /// recent rate.
-    fn growth(&self) -> f64 {
-        let Some((now_us, newest)) = self.usage.back() else { return 1.0 };
+    fn measure_growth(&self) -> f64 {
+        let Some((now_us, newest)) = self.usage.back() else { return 0.0 };
         let earlier = self.usage.iter().filter(|it| it.0 + RATE_SPAN_US_MIN <= *now_us);
         let rates = earlier.map(|(time_us, usage)| {
             let pairs = usage.iter().filter_map(|(node, old)| Some((*old, *newest.get(node)?)));
             pairs.map(|(old, new)| new as f64 - old as f64).sum::<f64>() / (now_us - time_us) as f64
         });
         let total_bytes = newest.values().sum::<u64>().max(1);
-        1.0 + rates.fold(0.0, f64::max) * HORIZON_US as f64 / total_bytes as f64
+        rates.fold(0.0, f64::max) * HORIZON_US as f64 / total_bytes as f64
     }
 
     /// Returns the change that the disks need, if any. A node without a report receives no more
-    /// replicas through it.
+    /// replicas through it. The capacities should exclude the reserve of the storage engine.
     ///
     /// # Cost
     /// Computes several placements if a disk is too full. Do not call this on a thread that serves
@@ -114,7 +120,7 @@ impl SpacePolicy {
         } else if now_us >= *self.resting_since_us.get_or_insert(now_us) + REST_US {
             (self.resting_since_us, may_lift) = (Some(now_us), true);
         }
-        let growth = self.growth();
+        let growth = 1.0 + self.growth;
         // If the cluster has no room for all of the growth, a part of it is still worth a move.
         let mut lesser = [growth.sqrt(), 1.0].into_iter().filter(|_| self.is_growing_fast());
         let plan = model.grown(growth).plan(self.plan_count, may_lift);

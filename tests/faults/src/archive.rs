@@ -58,7 +58,7 @@ impl Archive {
     pub(crate) fn start(cluster: &mut Cluster, random: &mut Random) -> Result<Archive> {
         run("ip link set lo up")?;
         let data = Path::new(RUN_DIRECTORY).join("witness");
-        let command = treering_launcher::command(&cluster.program);
+        let command = treering_launcher::command(&cluster.program.path);
         let mut command = treering_launcher::serve(command, &data, WITNESS_ADDRESSES);
         let log = File::create(data.with_extension("log"))?;
         command.args(["--threads", "1", "--memory", "64MiB"]).stdout(log.try_clone()?).stderr(log);
@@ -133,7 +133,7 @@ fn draw_point(keyspace: &ArchivedKeyspace, random: &mut Random) -> Option<(u64, 
 }
 
 fn on_witness(cluster: &Cluster, arguments: &str) -> std::result::Result<String, String> {
-    operator::run(&cluster.program, &format!("{arguments} --node {}", WITNESS_ADDRESSES[0]))
+    operator::run(&cluster.program.path, &format!("{arguments} --node {}", WITNESS_ADDRESSES[0]))
 }
 
 /// Returns the keys that a keyspace had at `at_ms`.

@@ -6,7 +6,6 @@ use crate::machine::{Admission, Machine, Program};
 use crate::network::MACHINE_COUNT;
 use crate::provisioner::Provisioner;
 use crate::system::{PATIENCE, Result, poll};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -89,8 +88,6 @@ fn merkle_roots<'a>(
 pub(crate) struct Cluster {
     pub(crate) machines: Vec<Machine>,
     pub(crate) provisioner: Provisioner,
-    /// True if the autoscaler is on during the rounds.
-    pub(crate) scales: bool,
     /// The time limit of [`Cluster::wait`].
     patience: Duration,
     pub(crate) engines: Vec<Engine>,
@@ -98,8 +95,8 @@ pub(crate) struct Cluster {
     pub(crate) tablet_count: u32,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) runtime: Handle,
-    /// The binary of the servers and the commands.
-    pub(crate) program: PathBuf,
+    /// The binary of the servers and the commands, and its settings.
+    pub(crate) program: Program,
     /// What happened to the cluster, for the report of a failure.
     pub(crate) timeline: Vec<String>,
     /// True if each event is also printed at once.
@@ -120,13 +117,12 @@ impl Cluster {
         Ok(Cluster {
             machines,
             provisioner: Provisioner::create()?,
-            scales: program.scales,
             patience: PATIENCE * program.size,
             engines,
             tablet_count: TABLET_COUNT,
             dispatcher,
             runtime: Handle::current(),
-            program: program.path.clone(),
+            program: program.clone(),
             timeline: Vec::new(),
             is_verbose: false,
         })

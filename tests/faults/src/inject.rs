@@ -119,7 +119,7 @@ impl Injector<'_> {
 
     /// Ends the autoscaler's step, and leaves it on. Does nothing in a run without the autoscaler.
     pub(crate) fn reset_autoscaler(&mut self) -> Result<()> {
-        match self.cluster.scales {
+        match self.cluster.program.scales {
             true => scaling::reset(self.cluster),
             false => Ok(()),
         }

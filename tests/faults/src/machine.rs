@@ -278,7 +278,8 @@ impl Machine {
     pub(crate) fn shrink_disk(&self, left_bytes: u64) -> Result<()> {
         let disk = self.disk_path().display().to_string();
         let blocks: u64 = run(&format!("stat --file-system --format=%a {disk}"))?.trim().parse()?;
-        let filler_bytes = (blocks * BLOCK_BYTES).saturating_sub(left_bytes);
+        let old_bytes = fs::metadata(format!("{disk}/filler")).map_or(0, |it| it.len());
+        let filler_bytes = (old_bytes + blocks * BLOCK_BYTES).saturating_sub(left_bytes);
         run(&format!("fallocate -l {filler_bytes} {disk}/filler")).map(drop)
     }
 

@@ -26,7 +26,7 @@ impl Cluster {
     /// Like [`run`], through the node on `machine`.
     pub(crate) fn command(&self, machine: usize, arguments: &str) -> Result<String, String> {
         let (address, flags) = (address(machine), command_flags());
-        run(&self.program, &format!("{arguments} --node {address}:{CLIENT_PORT}{flags}"))
+        run(&self.program.path, &format!("{arguments} --node {address}:{CLIENT_PORT}{flags}"))
     }
 
     /// Returns the output of `treering status`, and the remedies in it.

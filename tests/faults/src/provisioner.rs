@@ -49,7 +49,7 @@ pub(crate) struct Provisioner {
     leases: Vec<Lease>,
     published: String,
     /// False while a fault may still need the machines.
-    pub(crate) may_release: bool,
+    may_release: bool,
 }
 
 impl Provisioner {
@@ -58,6 +58,14 @@ impl Provisioner {
         fs::write(path("run"), SCRIPT)?;
         fs::set_permissions(path("run"), fs::Permissions::from_mode(0o755))?;
         Ok(Provisioner { leases: Vec::new(), published: String::new(), may_release: false })
+    }
+
+    /// Sets whether the autoscaler may remove the nodes that it has added, and release their
+    /// machines.
+    pub(crate) fn allow_releases(&mut self, machines: &mut [Machine], is_allowed: bool) {
+        self.may_release = is_allowed;
+        self.forget_destroyed(machines);
+        self.leases.iter().for_each(|it| machines[it.index].is_removable = is_allowed);
     }
 
     /// Executes the pending requests, and describes their effects.
@@ -69,6 +77,7 @@ impl Provisioner {
             let is = |verb, it: &Lease| request.file_name() == *format!("{verb} {}", it.name());
             if let Some(lease) = next(machines).filter(|it| is("add", it)) {
                 machines[lease.index].install(Admission::Join)?;
+                machines[lease.index].is_removable = self.may_release;
                 self.leases.push(lease);
                 events.push(format!("the autoscaler adds machine {}", lease.index));
             } else if let Some(lease) = self.leases.iter().find(|it| is("remove", it)) {

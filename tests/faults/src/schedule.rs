@@ -146,17 +146,20 @@ pub(crate) fn has_every_feature(seed: u64) -> bool {
     seed % 2 == 1
 }
 
-/// Returns the kinds that need the autoscaler.
+/// The changes that need the autoscaler.
+const SCALING: [Change; 2] = [Change::ScaleUp, Change::ScaleDown];
+/// The changes that leave a disk too little space.
+const FILLING: [Change; 3] = [Change::SmallDisk, Change::FullNode, Change::Neighbor];
+
 pub(crate) fn scaling_kinds() -> Kinds {
-    [Change::ScaleUp, Change::ScaleDown].map(name).into()
+    SCALING.map(name).into()
 }
 
 /// Returns the kinds that take only seconds, and have no time limit that a busy machine could miss.
 pub(crate) fn quick_kinds() -> Kinds {
     use {Change::*, Statement::*};
-    let changes =
-        [FileCorruption, Rebuild, SmallDisk, FullNode, Neighbor, ScaleUp, ScaleDown].map(name);
-    &round_kinds() - &changes.into_iter().chain([CanStop, Restore].map(name)).collect()
+    let changes = [FileCorruption, Rebuild].into_iter().chain(FILLING).chain(SCALING).map(name);
+    &round_kinds() - &changes.chain([CanStop, Restore].map(name)).collect()
 }
 
 /// Returns the name under which a fault is counted.
@@ -220,10 +223,10 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
         let statements = spread(&[CanStop, CanStop, Restore, Restore], rounds.len(), random);
         rounds.iter_mut().zip(statements).for_each(|(round, it)| round.statement = it);
         rounds.insert(free.expect("2 rounds have no change"), alone(Rebuild));
-        for change in [SmallDisk, FullNode, Neighbor] {
+        for change in FILLING {
             rounds.insert(random.below(rounds.len() as u64) as usize, alone(change));
         }
-        for change in [ScaleUp, ScaleDown] {
+        for change in SCALING {
             let round = Round { machine: Some(*random.pick(&machine)), ..alone(change) };
             rounds.insert(random.below(rounds.len() as u64) as usize, round);
         }

@@ -65,7 +65,7 @@ impl Model<'_> {
         model
     }
 
-    /// Relieves the full nodes. If there are none and it `may_lift`, lifts the limits of one node.
+    /// Relieves the full nodes. If none can be relieved and it `may_lift`, lifts the limits of one.
     pub(super) fn plan(&self, turn: usize, may_lift: bool) -> Option<SpacePlan> {
         let before = self.project(self.cluster.clone());
         self.relieve(turn, &before).or_else(|| may_lift.then(|| self.lift(&before))?)

@@ -267,7 +267,7 @@ fn fast_growth_makes_replicas_leave_earlier() {
         fixture.pass(10);
         (intervals[1], fixture.used_mib()[3])
     };
-    assert_eq!(run(9000, [480; 4], 10), (None, 480));
+    assert_eq!(run(9000, [480; 4], 10), (Some(INTERVAL), 480));
     assert_eq!(run(9000, [240; 4], 10), (Some(URGENT_INTERVAL), 300));
     // A burst counts with its rate, before it has lasted for the whole horizon.
     assert_eq!(run(9000, [192; 4], 2), (Some(URGENT_INTERVAL), 110));
@@ -275,6 +275,18 @@ fn fast_growth_makes_replicas_leave_earlier() {
     assert_eq!(run(2400, [192; 4], 2), (Some(URGENT_INTERVAL), 220));
     // Only one node receives the writes.
     assert_eq!(run(9000, [480, 480, 480, 96], 2), (Some(URGENT_INTERVAL), 220));
+}
+
+#[test]
+fn a_disk_is_examined_once_its_reserve_could_make_it_too_full() {
+    let interval = |used_mib: u64, capacity_mib: u64| {
+        let mut fixture = Fixture::new("aaa", &[capacity_mib; 3], vec![1; 64]);
+        let (disk_used_bytes, disk_capacity_bytes) = (used_mib * MIB, capacity_mib * MIB);
+        let load = NodeLoad { disk_used_bytes, disk_capacity_bytes, ..NodeLoad::default() };
+        fixture.policy.observe(0, &fixture.cluster, &[(NodeId(1), Some(load))].into())
+    };
+    assert_eq!([interval(25, 100), interval(55_000, 100_000)], [None; 2]);
+    assert_eq!([interval(35, 100), interval(60_000, 100_000)], [Some(INTERVAL); 2]);
 }
 
 #[test]
@@ -287,7 +299,7 @@ fn copies_to_new_nodes_are_no_fast_growth_of_a_large_cluster() {
         });
         fixture.policy.observe(time_s * 1_000_000, &fixture.cluster, &loads.collect());
     }
-    assert!((1.003..1.004).contains(&fixture.policy.growth()));
+    assert!((0.003..0.004).contains(&fixture.policy.growth));
 }
 
 #[test]

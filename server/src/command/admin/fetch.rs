@@ -22,11 +22,14 @@ pub(super) async fn status(
     waits: bool,
 ) -> Result<StatusResponse> {
     loop {
-        match target.status(request).await {
+        let status = match target.status(request).await {
             Err(error) if waits && is_temporary(&error) => {
                 reconnect(target, request, error).await?
             }
             result => return result,
+        };
+        if !request.at_rest {
+            return Ok(status);
         }
     }
 }
@@ -49,22 +52,24 @@ fn is_temporary(error: &CommandError) -> bool {
     matches!(error.exit, Exit::Unreachable | Exit::Unavailable)
 }
 
-/// Waits until a node serves the status, or returns the last error after [`RECONNECT_TIMEOUT`].
-async fn reconnect(target: &Target, request: StatusRequest, mut error: CommandError) -> Result<()> {
+/// Returns the status as soon as a node serves it, even during rebalancing, or the last error after
+/// [`RECONNECT_TIMEOUT`].
+async fn reconnect(
+    target: &Target,
+    request: StatusRequest,
+    mut error: CommandError,
+) -> Result<StatusResponse> {
     let limit_s = RECONNECT_TIMEOUT.as_secs();
     output::print_stderr(&format!("retrying for up to {limit_s} s: {}", error.message));
     let attempts = async {
         while is_temporary(&error) {
             sleep(POLL_INTERVAL).await;
             match target.status(StatusRequest { at_rest: false, ..request }).await {
-                Ok(_) => return true,
+                Ok(status) => return Some(status),
                 Err(latest) => error = latest,
             }
         }
-        false
+        None
     };
-    match tokio::time::timeout(RECONNECT_TIMEOUT, attempts).await {
-        Ok(true) => Ok(()),
-        Ok(false) | Err(_) => Err(error),
-    }
+    tokio::time::timeout(RECONNECT_TIMEOUT, attempts).await.ok().flatten().ok_or(error)
 }

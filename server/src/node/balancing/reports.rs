@@ -27,8 +27,20 @@ pub(super) struct Report {
     pub(super) node: NodeId,
     /// Empty if the node did not respond.
     pub(super) load: SplitLoad,
+    /// The part of its disk that the storage engine keeps for compactions and deletes.
+    reserve_bytes: u64,
     /// Why the node rules out balancing by load, if it does.
     pub(super) obstacle: Option<&'static str>,
+}
+
+impl Report {
+    /// Returns the report with the capacity that the node's data can reach.
+    pub(super) fn without_reserve(self) -> NodeReport {
+        let NodeReport { disk_capacity_bytes: bytes, .. } = self.load.report;
+        // 0 would mean that the capacity is unknown.
+        let disk_capacity_bytes = bytes.saturating_sub(self.reserve_bytes).max(bytes.min(1));
+        NodeReport { disk_capacity_bytes, ..self.load.report }
+    }
 }
 
 /// Returns the gossiped load of each node that is not down, or `None` if it has not reported yet.
@@ -47,8 +59,9 @@ pub(super) fn fetch(
     let reports = stream::iter(nodes).map(move |node| async move {
         let response = fetch_one(meta, node).await.unwrap_or_default();
         let load = response.nodes.first().and_then(|status| status.load.as_ref());
+        let reserve_bytes = load.map_or(0, |load| load.disk_reserve_bytes);
         let load = load.map(|load| convert(cluster, load)).unwrap_or_default();
-        Report { node, load, obstacle: obstacle(cluster, &response) }
+        Report { node, load, reserve_bytes, obstacle: obstacle(cluster, &response) }
     });
     reports.buffer_unordered(FETCH_COUNT_MAX)
 }
@@ -93,4 +106,20 @@ fn convert(cluster: &Cluster, load: &NodeLoad) -> SplitLoad {
     converted.requests_per_s = load.requests_per_s.into();
     converted.hot_keys = hot_keys.collect();
     converted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_reduces_a_capacity_without_making_it_unknown() {
+        let capacity = |disk_capacity_bytes| {
+            let mut load = SplitLoad::default();
+            load.report.disk_capacity_bytes = disk_capacity_bytes;
+            let report = Report { node: NodeId(1), load, reserve_bytes: 30, obstacle: None };
+            report.without_reserve().disk_capacity_bytes
+        };
+        assert_eq!([100, 20, 0].map(capacity), [70, 1, 0]);
+    }
 }

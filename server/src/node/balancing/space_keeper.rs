@@ -42,7 +42,7 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
         let fetched_at = clock.elapsed();
         let mut cost = (fetched_at - start).min(FETCH_COST_MAX);
         if reports.iter().all(|it| it.obstacle != Some(PAUSED)) {
-            let reports = reports.into_iter().map(|it| (it.node, it.load.report)).collect();
+            let reports = reports.into_iter().map(|it| (it.node, it.without_reserve())).collect();
             let (now_us, base) = (clock.now().steady_us, Arc::clone(&state));
             let planning = run_pure(move || (policy.plan(now_us, &base.cluster, &reports), policy));
             let plan;

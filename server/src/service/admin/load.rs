@@ -12,6 +12,7 @@ pub(super) fn local_load(
     cluster: &Cluster,
     with_tablets: bool,
     tablet_sizes: Vec<TabletSizes>,
+    disk_reserve_bytes: u64,
 ) -> Option<NodeLoad> {
     let (node, load) = driver.inspect(|node| (node.id(), node.load(node.id())));
     let load = load?;
@@ -58,5 +59,6 @@ pub(super) fn local_load(
         hot_keys: hot_keys.collect(),
         tablets: held.filter_map(tablet_load).collect(),
         tablet_sizes,
+        disk_reserve_bytes,
     })
 }

@@ -112,7 +112,13 @@ impl AdminService {
             trouble: fault.unwrap_or_default(),
             corrupt_ranges: Some(corrupt.iter().map(|(_, count)| count).sum()),
             gauges: gauges.collect(),
-            load: local_load(&self.driver, &state.cluster, with_tablet_loads, tablet_sizes),
+            load: local_load(
+                &self.driver,
+                &state.cluster,
+                with_tablet_loads,
+                tablet_sizes,
+                stats.disk_reserve_bytes,
+            ),
             ..basics
         }
     }

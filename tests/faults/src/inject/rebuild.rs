@@ -58,7 +58,7 @@ pub(super) fn has_neighbor(cluster: &Cluster, machine: usize) -> bool {
 /// Kills a node and waits for the rebuild. The node then returns, or is removed.
 pub(super) fn lose_node(injector: &mut Injector<'_>, victim: usize, node: u64) -> Result<()> {
     let cluster = &mut *injector.cluster;
-    let replacement = cluster.spare_machine().filter(|_| cluster.scales);
+    let replacement = cluster.spare_machine().filter(|_| cluster.program.scales);
     cluster.machines[victim].kill()?;
     let (killed_at, other) = (cluster.now(), cluster.contact());
     let mut countdown = Countdown::default();

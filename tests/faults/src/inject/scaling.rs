@@ -80,12 +80,8 @@ fn with_releases(
     cluster: &mut Cluster,
     action: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    let allow = |cluster: &mut Cluster, is_allowed| {
-        cluster.provisioner.may_release = is_allowed;
-        cluster.machines.iter_mut().for_each(|it| it.is_removable = is_allowed);
-    };
-    allow(cluster, true);
-    action(cluster).map(|()| allow(cluster, false))
+    cluster.provisioner.allow_releases(&mut cluster.machines, true);
+    action(cluster).map(|()| cluster.provisioner.allow_releases(&mut cluster.machines, false))
 }
 
 /// Waits until no step is in progress, and the number of data nodes is accepted.

@@ -13,14 +13,15 @@ const TABLET_COUNT: u32 = 16;
 const VALUE_BYTES: usize = 32 << 10;
 /// The growth of the victim's data. It fills a small disk in about 10 s, and moves take less.
 const GROWTH_BYTES_PER_S: f64 = (3 << 19) as f64;
-/// The free space of a small disk. Its node would get more data than that with its weight.
+/// The free space of a small disk beyond its reserve. Its node would get more data than that with
+/// its weight.
 const ROOM_BYTES: usize = 20 << 20;
 /// The data of a node whose disk becomes full.
 const SHARE_BYTES: usize = 8 << 20;
 
 /// Writes more than fits on the victim's disk. Its replicas must leave before the disk is full.
 pub(super) fn overflow(injector: &mut Injector<'_>, victim: usize) -> Result<()> {
-    injector.cluster.machines[victim].shrink_disk(ROOM_BYTES as u64)?;
+    leave_room(injector.cluster, victim)?;
     let (log, cpu_time) = (LogTail::new(victim)?, CpuTime::now()?);
     load(injector, victim, ROOM_BYTES + ROOM_BYTES / 8)?;
     let idle_percent = CpuTime::now()?.idle_percent_since(cpu_time);
@@ -38,6 +39,26 @@ pub(super) fn overflow(injector: &mut Injector<'_>, victim: usize) -> Result<()>
     }
     injector.count(Change::SmallDisk, is_limited || was_full);
     Ok(())
+}
+
+/// Shrinks the victim's disk in steps, because the reserve shrinks with it.
+fn leave_room(cluster: &mut Cluster, victim: usize) -> Result<()> {
+    let mut kept_bytes = u64::MAX;
+    loop {
+        let (node, mut reserve_bytes) = (cluster.machines[victim].node, 0);
+        cluster.wait("the victim's load", |cluster| {
+            let mut nodes = cluster.status(victim)?.nodes.into_iter();
+            let load = nodes.find(|it| Some(it.id) == node).and_then(|it| it.load);
+            reserve_bytes = load.ok_or("no load is reported")?.disk_reserve_bytes;
+            Ok(())
+        })?;
+        if reserve_bytes + (1 << 20) > kept_bytes {
+            cluster.note(format!("the reserve is {} KiB", reserve_bytes >> 10));
+            return Ok(());
+        }
+        kept_bytes = reserve_bytes;
+        cluster.machines[victim].shrink_disk(ROOM_BYTES as u64 + kept_bytes)?;
+    }
 }
 
 /// Lets the victim fill its disk while balancing is suspended. The advised drain must free it.
