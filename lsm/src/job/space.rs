@@ -318,6 +318,12 @@ impl Assessment {
         self.capacity.is_below(self.tight_bytes())
     }
 
+    /// Returns true if a write of `bytes` would leave compactions less than half of the reserve.
+    pub(crate) fn is_reserve_short(&self, bytes: u64) -> bool {
+        self.capacity.available_bytes() + self.usage.reserved_bytes
+            < bytes + self.capacity.reserve_bytes / 2
+    }
+
     /// Returns true if the disk is a lower limit than the quota.
     pub fn is_limited_by_disk(&self) -> bool {
         self.disk_available_bytes <= self.capacity.available_bytes()

@@ -26,8 +26,8 @@ const REST_US: u64 = 30_000_000;
 const HORIZON_US: u64 = 10_000_000;
 /// Its rate is measured over periods from this long, which spans 2 reports, to the horizon.
 const RATE_SPAN_US_MIN: u64 = 2_000_000;
-/// Gossip does not carry the reserve of the storage engine. It is taken to be this large, or half of
-/// a smaller disk, to decide whether a disk needs a closer look.
+/// Gossip does not carry the reserve of the storage engine. To decide whether to fetch reports, it
+/// is taken to be this large, or half of a smaller disk.
 const RESERVE_BYTES_ESTIMATE: u64 = 512 << 20;
 /// The intervals of planning, normally and while data moves or grows fast.
 const INTERVAL: Duration = Duration::from_secs(10);

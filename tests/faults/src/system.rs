@@ -112,9 +112,7 @@ impl CpuTime {
         // The fields are user, nice, system, idle, iowait, irq, softirq and steal.
         let fields = text.split_whitespace().skip(1).take(8).map(str::parse);
         let ticks = fields.collect::<std::result::Result<Vec<u64>, _>>()?;
-        // Jobs of a low priority yield to the servers.
-        let idle = [1, 3, 4].into_iter().filter_map(|index| ticks.get(index)).sum();
-        Ok(CpuTime { idle, total: ticks.iter().sum() })
+        Ok(CpuTime { idle: ticks.iter().skip(3).take(2).sum(), total: ticks.iter().sum() })
     }
 
     /// Returns the share of the CPU time since `earlier` that was idle.

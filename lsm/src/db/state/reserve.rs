@@ -1,7 +1,8 @@
 //! Divides the disk space reserve among the writes that may use it.
 //!
 //! Deletes proceed while at most 1/4 of it is taken, and marked writes have another 1/8. The rest
-//! is left to compactions.
+//! is left to compactions. Other programs, or the deletes before a restart, may have taken that
+//! rest. Deletes then pause at intervals, so that compactions can use what is left.
 
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::inner::DbInner;
@@ -13,6 +14,8 @@ use crate::job::space::{
 
 /// Range deletes may exceed the share of the deletes by the reserve divided by this.
 const OVERDRAFT_DIVISOR: u64 = 16;
+/// Between two pauses, deletes take the reserve divided by this.
+const PAUSE_DIVISOR: u64 = 16;
 
 impl DbInner {
     /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most 1/4
@@ -27,13 +30,15 @@ impl DbInner {
         })
     }
 
-    /// Returns true if a delete of `bytes` should let background work go first, although it fits in
-    /// its share. Other programs or the deletes before a restart may have taken the part of the
-    /// reserve that compactions need.
-    pub(crate) fn defers_delete(&self, space: &Assessment, bytes: u64) -> bool {
-        let available_bytes = space.capacity.available_bytes() + space.usage.reserved_bytes;
-        available_bytes < bytes + space.capacity.reserve_bytes / 2
-            && matches!(self.schedule.errors(), (None, None))
+    /// Counts an admitted delete of `bytes`, and returns true if it should pause.
+    pub(crate) fn is_pause_due(&self, space: &Assessment, bytes: u64) -> bool {
+        space.is_reserve_short(bytes)
+            && self.with_baseline(space, |baseline, _| {
+                let left_bytes = baseline.unpaused_bytes.checked_sub(bytes);
+                baseline.unpaused_bytes =
+                    left_bytes.unwrap_or(baseline.reserve_bytes / PAUSE_DIVISOR);
+                left_bytes.is_none()
+            })
     }
 
     /// Returns true if `bytes` fit in the share of the marked writes, whatever deletes have taken
@@ -97,6 +102,7 @@ impl DbInner {
             retained_bytes: space.usage.retained_bytes,
             marked_bytes: 0,
             overdraft_bytes: 0,
+            unpaused_bytes: 0,
         });
         let taken_bytes = used_bytes.saturating_sub(baseline.used_bytes);
         check(baseline, taken_bytes)

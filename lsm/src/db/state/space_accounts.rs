@@ -54,6 +54,8 @@ pub(super) struct ReserveBaseline {
     pub(super) marked_bytes: u64,
     /// What range deletes have taken since the share of the deletes was last sufficient.
     pub(super) overdraft_bytes: u64,
+    /// What deletes may take of a short reserve before the next one pauses.
+    pub(super) unpaused_bytes: u64,
 }
 
 /// Counts disk space as committed until it is dropped, for files that are about to be written.

@@ -35,6 +35,8 @@ const TARGET_COPIES: u64 = COPIES - 1;
 /// to release obsolete files, and file systems report freed space with a delay.
 const RETRY_COUNT: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// A delete that pauses begins no further wait after this long.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The number of flushes that a write may start while it waits, unless it is a small delete.
 const FLUSH_COUNT_MAX: u32 = 3;
 
@@ -281,16 +283,10 @@ impl DbInner {
         loop {
             self.check_accepts(class)?;
             if self.has_space(&space, bytes + std::mem::take(&mut slack_bytes), class) {
-                if class != WriteClass::Delete || !self.defers_delete(&space, bytes) {
-                    return Ok(space);
-                }
-                waiting_delete.get_or_insert_with(|| WaitingDelete::new(&self.space));
-                stall.get_or_insert_with(|| self.begin_stall());
-                if !self.wait_for_space(&space, JOB_WAIT).unwrap_or(false) {
-                    return Ok(space);
-                }
-                space = self.assess_space();
-                continue;
+                let pauses = class == WriteClass::Delete
+                    && stall.is_none()
+                    && self.is_pause_due(&space, bytes);
+                return Ok(if pauses { self.pause_delete(space, bytes) } else { space });
             }
             let needs_headroom = bytes > class.share_bytes(space.capacity.reserve_bytes);
             if matches!(class, WriteClass::Delete | WriteClass::RangeDelete) && !needs_headroom {
@@ -326,6 +322,21 @@ impl DbInner {
                 self.environment.clock.sleep(RETRY_DELAY);
             }
         }
+    }
+
+    /// Gives background work a limited time to restore the reserve, before an admitted delete of
+    /// `bytes` takes more of it.
+    fn pause_delete(&self, mut space: Assessment, bytes: u64) -> Assessment {
+        let (_stall, _waiting) = (self.begin_stall(), WaitingDelete::new(&self.space));
+        let deadline = self.environment.clock.now() + PAUSE_MAX;
+        while space.is_reserve_short(bytes) && self.environment.clock.now() < deadline {
+            // The delete does not depend on this work, and the statistics have a job's error.
+            if !self.wait_for_space(&space, JOB_WAIT).unwrap_or(false) {
+                break;
+            }
+            space = self.assess_space();
+        }
+        space
     }
 
     /// Returns true if background work can be expected to raise the headroom to `bytes`.

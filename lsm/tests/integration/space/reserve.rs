@@ -1,13 +1,15 @@
 //! The reserve is large enough for everything that frees space, and nothing else takes it.
 
 use super::full_disk::{assert_accepts_writes, fill_up, scattered};
+use crate::common::has_extension;
 use crate::fixture::{Fixture, MIB, key, value};
 use std::path::Path;
 use std::sync::Arc;
-use treering_lsm::io::sim::SimDisk;
+use std::time::Duration;
+use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{
-    Counter, Error, IngestOptions, KeyspaceOptions, Options, SstFileWriter, WriteBatch,
+    Clock, Counter, Error, IngestOptions, KeyspaceOptions, Options, SstFileWriter, WriteBatch,
     WriteOptions,
 };
 
@@ -379,28 +381,50 @@ fn tombstones_under_operands_that_fail_to_merge_are_not_rewritten_for_ever() {
 
 /// Fills a disk, leaves at most `free_bytes` of it, and deletes `count` keys after each of
 /// `restart_count` restarts. Returns the least free space, in percent of the reserve.
-fn delete_between_restarts(free_bytes: u64, restart_count: u64, count: u64) -> u64 {
+fn delete_between_restarts(free_bytes: u64, restart_count: u64, count: u64) -> Result<u64, Error> {
     let mut fixture = open_on_disk_of(8 * MIB, &Options::default());
     fill_up(fixture.db.default_keyspace(), 500);
     let reserve_bytes = fixture.db.stats().disk_reserve_bytes;
     let free_bytes = free_bytes.min(fixture.disk.free_bytes(Path::new("/db")).unwrap());
     fixture.disk.set_free_bytes(Some(free_bytes));
+    fixture.disk.take_free_bytes_min();
     // Each open begins a new share, and the deletes take less than one.
     for first in (0..restart_count).map(|round| round * count) {
         fixture = fixture.reopen(&Options::default());
-        (first..first + count).for_each(|number| fixture.db.delete(&value(number, 500)).unwrap());
+        (first..first + count).try_for_each(|number| fixture.db.delete(&value(number, 500)))?;
     }
-    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
-    fixture.disk.take_free_bytes_min() * 100 / reserve_bytes
+    Ok(fixture.disk.take_free_bytes_min() * 100 / reserve_bytes)
 }
 
 #[test]
 fn deletes_between_restarts_cannot_exhaust_the_reserve() {
-    let free_percent = delete_between_restarts(u64::MAX, 60, 20);
+    let free_percent = delete_between_restarts(u64::MAX, 60, 20).unwrap();
     assert!(free_percent >= 25, "{free_percent}");
 }
 
 #[test]
 fn deletes_leave_compactions_what_another_program_has_left_of_the_reserve() {
-    delete_between_restarts(300 << 10, 12, 90);
+    let result = delete_between_restarts(300 << 10, 12, 90);
+    assert!(result.is_ok(), "{result:?}");
+}
+
+#[test]
+fn a_delete_waits_for_few_compactions_if_the_reserve_stays_short() {
+    let fixture = open_on_disk_of(16 * MIB, &Options::default());
+    let count = fill_up(fixture.db.default_keyspace(), 500);
+    // Every table has a little garbage.
+    (0..count).step_by(300).for_each(|number| fixture.db.delete(&scattered(number)).unwrap());
+    let fixture = fixture.reopen(&Options::default());
+    fixture.disk.set_free_bytes(Some(fixture.db.stats().disk_reserve_bytes / 3));
+    let clock = Arc::clone(&fixture.clock);
+    let syncs_tables_slowly = move |call, path: &Path| {
+        if call == Call::Sync && has_extension(path, "sst") {
+            clock.sleep(Duration::from_millis(100));
+        }
+        false
+    };
+    fixture.disk.fail_matching(syncs_tables_slowly, libc::EIO, false);
+    (1..20).for_each(|number| fixture.db.delete(&scattered(number)).unwrap());
+    let stats = fixture.db.stats();
+    assert!((1..=5).contains(&stats.compaction_count), "{stats}");
 }

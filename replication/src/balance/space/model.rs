@@ -214,7 +214,7 @@ impl Model<'_> {
         let limits = after.cluster.keyspaces().map(|(id, it)| (id, it.limits().clone()));
         let state = match after.cluster.is_limited(node) {
             true => {
-                format!("{predicate}: they will fill {to:.0}% of its disk instead of {from:.0}%")
+                format!("{predicate}: they will fill {to:.0}% of its space instead of {from:.0}%")
             }
             false => "is no longer limited by its disk space".to_owned(),
         };

@@ -19,10 +19,10 @@
 //! 6. Writes resume by themselves, at the latest when half of the live data has been deleted.
 //!
 //! Another program may share the volume. Guarantees 5 and 6 still hold if it takes up to 1/4 of the
-//! volume and leaves 1/8 free when it does. If it takes more, it may take the reserve, and the
-//! ballast once that is released. Only guarantees 1 to 4 hold then: any write, delete or compaction
-//! may fail with `NoSpace`. Guarantees 5 and 6 apply again, without a reopen, once the program has
-//! returned the space and the failed jobs have been retried.
+//! volume, and leaves both 1/8 of it and half of the reserve free when it does. If it takes more,
+//! it may take the reserve, and the ballast once that is released. Only guarantees 1 to 4 hold
+//! then: any write, delete or compaction may fail with `NoSpace`. Guarantees 5 and 6 apply again,
+//! without a reopen, once the program has returned the space and the failed jobs have been retried.
 //!
 //! Finally, a load of a random shape fills the volume again, and the database must settle.
 //!

@@ -62,6 +62,7 @@ pub(super) fn json(load: &NodeLoad) -> Value {
         "rejected_per_s": load.rejected_per_s,
         "disk_used_bytes": load.disk_used_bytes,
         "disk_capacity_bytes": load.disk_capacity_bytes,
+        "disk_reserve_bytes": load.disk_reserve_bytes,
         "hot_tablets": load.hot_tablets.iter().map(tablet_json).collect::<Value>(),
         "hot_keys": load.hot_keys.iter().map(key_json).collect::<Value>(),
     })
