@@ -159,8 +159,12 @@ fn verify_segment(database: &Database, slot: u64) -> CommandResult<String> {
         );
         return Err(Error::corruption(&path, first_gap.offset, detail).into());
     }
+    let tail = match is_in_segment && !walk_result.holes.is_empty() {
+        true => format!("; a torn tail begins at offset {}", first_gap.offset),
+        false => String::new(),
+    };
     Ok(format!(
-        "{} starting in this segment, epoch {}",
+        "{} starting in this segment, epoch {}{tail}",
         format_count(records, "record"),
         header.epoch
     ))

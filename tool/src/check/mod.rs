@@ -146,7 +146,14 @@ fn check_files(database: &Database) -> CommandResult<Findings> {
     let intact_tables = check_tables(database, &manifest, &mut findings);
     findings.blobs =
         blob_files::check(database, &manifest.state, &intact_tables, &mut findings.errors)?;
+    if manifest.contents.corruption.is_some() {
+        // The lost part may name any file, and a later start of the WAL.
+        return Ok(findings);
+    }
+    let error_count = findings.errors.len();
     check_wal(database, &manifest, &mut findings)?;
+    // An error of the WAL can mean that the manifest is outdated, and no open deletes files then.
+    let lists_orphans = findings.errors.len() == error_count;
     let entries = database.entries()?;
     for entry in &entries {
         let Some(FileKind::Changes(first_sequence)) = entry.kind else { continue };
@@ -154,9 +161,11 @@ fn check_files(database: &Database) -> CommandResult<Findings> {
             findings.errors.extend(read_changes(database, first_sequence).err());
         }
     }
-    let blob_files = referenced_files(manifest.state.tables().map(|(_, _, info)| info));
-    findings.orphans =
-        entries.iter().filter_map(|entry| describe_orphan(entry, &manifest, &blob_files)).collect();
+    if lists_orphans {
+        let blob_files = referenced_files(manifest.state.tables().map(|(_, _, info)| info));
+        let describe = |entry| describe_orphan(entry, &manifest, &blob_files);
+        findings.orphans = entries.iter().filter_map(describe).collect();
+    }
     Ok(findings)
 }
 
@@ -178,7 +187,8 @@ fn check_manifest(database: &Database, findings: &mut Findings) -> CommandResult
     if let Some(error) = &manifest.contents.corruption {
         findings.errors.push(error.clone());
         findings.warnings.push(format!(
-            "the files that the rest of the manifest lists were not checked; {UNCHECKED_ADVICE}"
+            "the WAL and the files that the rest of the manifest lists were not checked; \
+             {UNCHECKED_ADVICE}"
         ));
     } else if manifest.contents.format_version >= FormatVersion::V4.number() {
         // A power failure can leave the mirror incomplete, so this is not an error.

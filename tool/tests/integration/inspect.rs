@@ -161,6 +161,32 @@ fn check_reports_missing_and_orphaned_files() {
 }
 
 #[test]
+fn check_blames_no_other_file_for_a_corrupt_manifest() {
+    let fixture = small_database();
+    let manifest = fixture.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
+    flip_bit(&manifest, 40);
+    let document = &json_lines(&run(1, &["check", path_str(&fixture.path()), "--json"]))[0];
+    assert_eq!(document["strays"], serde_json::json!([]));
+    assert_eq!(document["damage"].as_array().unwrap().len(), 1, "{document}");
+    assert_eq!(document["damage"][0]["file"], manifest.file_name().unwrap().to_str().unwrap());
+}
+
+#[test]
+fn verify_mentions_a_gap_that_may_be_a_torn_tail() {
+    let fixture = Fixture::new(0);
+    let db = fixture.open();
+    (0..40).for_each(|key| db.put(&[key], &[key; 1000]).unwrap());
+    db.close().unwrap();
+    // Only these files record that the segment was synced.
+    let others = fixture.files(|name| !name.ends_with(".wal"));
+    others.iter().for_each(|path| fs::remove_file(path).unwrap());
+    let segment = fixture.files(|name| name.ends_with(".wal")).remove(0);
+    assert!(!run(0, &["verify", path_str(&segment)]).contains("torn tail"));
+    flip_bit(&segment, 9000);
+    assert!(run(0, &["verify", path_str(&segment)]).contains("a torn tail begins at offset"));
+}
+
+#[test]
 fn checking_an_unopened_checkpoint_creates_no_files() {
     let fixture = small_database();
     let copy = fixture.directory.path().join("copy");

@@ -89,7 +89,7 @@ impl Splitter {
         let is_needed = has_automatic && live.values().flatten().any(|it| policy.needs_sample(it));
         let nodes = live.into_keys().filter(|_| is_needed).collect();
         let reports = reports::fetch(&self.meta, &state.cluster, nodes);
-        let loads = reports.map(|Report { node, mut load, obstacle }| {
+        let loads = reports.map(|Report { node, mut load, obstacle, .. }| {
             load.is_paused = obstacle.is_some() || !self.may_balance;
             (node, load)
         });

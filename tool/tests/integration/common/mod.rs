@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use treering_lsm::{Db, KeyspaceOptions, Options, ReadOptions, WriteOptions};
+use treering_lsm::{
+    Db, Environment, IoBackend, KeyspaceOptions, Options, ReadOptions, WriteOptions,
+};
 pub(crate) use treering_random::Random;
 
 /// The expected contents of each keyspace, by name.
@@ -83,9 +85,13 @@ impl Fixture {
     pub(crate) fn with_data(seed: u64) -> Fixture {
         let mut fixture = Fixture::new(seed);
         fixture.model.insert("other".to_owned(), BTreeMap::new());
-        let db = fixture.open();
-        fixture.write(&db, 16_000, KEY_COUNT);
-        db.wait_for_compactions().unwrap();
+        // With background threads, the levels would depend on the load of the machine.
+        let environment = Environment::manual(Environment::system(IoBackend::Auto).unwrap().disk);
+        let db = Db::open_in(environment, fixture.path(), options()).unwrap();
+        for _ in 0..16 {
+            fixture.write(&db, 1000, KEY_COUNT);
+            while db.step().unwrap() {}
+        }
         fixture.write(&db, 300, KEY_COUNT);
         db.close().unwrap();
         fixture
