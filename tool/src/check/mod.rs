@@ -150,10 +150,7 @@ fn check_files(database: &Database) -> CommandResult<Findings> {
         // The lost part may name any file, and a later start of the WAL.
         return Ok(findings);
     }
-    let error_count = findings.errors.len();
-    check_wal(database, &manifest, &mut findings)?;
-    // An error of the WAL can mean that the manifest is outdated, and no open deletes files then.
-    let lists_orphans = findings.errors.len() == error_count;
+    let is_wal_intact = check_wal(database, &manifest, &mut findings)?;
     let entries = database.entries()?;
     for entry in &entries {
         let Some(FileKind::Changes(first_sequence)) = entry.kind else { continue };
@@ -161,7 +158,8 @@ fn check_files(database: &Database) -> CommandResult<Findings> {
             findings.errors.extend(read_changes(database, first_sequence).err());
         }
     }
-    if lists_orphans {
+    // An error of the WAL can mean that the manifest is outdated, and no open deletes files then.
+    if is_wal_intact {
         let blob_files = referenced_files(manifest.state.tables().map(|(_, _, info)| info));
         let describe = |entry| describe_orphan(entry, &manifest, &blob_files);
         findings.orphans = entries.iter().filter_map(describe).collect();
@@ -187,8 +185,8 @@ fn check_manifest(database: &Database, findings: &mut Findings) -> CommandResult
     if let Some(error) = &manifest.contents.corruption {
         findings.errors.push(error.clone());
         findings.warnings.push(format!(
-            "the WAL and the files that the rest of the manifest lists were not checked; \
-             {UNCHECKED_ADVICE}"
+            "the WAL, the change files and the files that the rest of the manifest lists were not \
+             checked; {UNCHECKED_ADVICE}"
         ));
     } else if manifest.contents.format_version >= FormatVersion::V4.number() {
         // A power failure can leave the mirror incomplete, so this is not an error.
@@ -280,11 +278,12 @@ fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(
     reader.verify().map(drop)
 }
 
+/// Returns true if the WAL is intact.
 fn check_wal(
     database: &Database,
     manifest: &Manifest,
     findings: &mut Findings,
-) -> CommandResult<()> {
+) -> CommandResult<bool> {
     let start = manifest.state.wal_start;
     let keyspace_count = manifest.state.id_count();
     let path = &database.path;
@@ -312,10 +311,11 @@ fn check_wal(
         Ok(recovered) => findings.wal = recovered,
         Err(error @ (Error::Corruption { .. } | Error::NewerFormat { .. })) => {
             findings.errors.push(error);
+            return Ok(false);
         }
         Err(error) => return Err(error.into()),
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Returns the file's name and the reason if it is not part of the database, or `None` if it is.
