@@ -24,8 +24,12 @@ def test_update_rejects_a_function_that_only_changes_its_argument(
     trees: Client, key: bytes
 ) -> None:
     view = trees.json()
-    view.put(key, {"tags": []})
-    for function in [lambda it: it.update(age=36), lambda it: it["tags"].append(1)]:
+    view.put(key, {"tags": [], "is_new": 1})
+    for function in [
+        lambda it: it.update(age=36),
+        lambda it: it["tags"].append(1),
+        lambda it: it.update(is_new=True),
+    ]:
         with pytest.raises(InvalidRequestError, match="return the new value"):
             view.update(key, function)
-    assert view.get(key) == {"tags": []}
+    assert view.get(key) == {"tags": [], "is_new": 1}

@@ -67,7 +67,8 @@ async def update(
         value = from_json(data, (key, sort) if sort else key)
         if (result := function(value)) is not None:
             return to_json(result)
-        if value != from_json(data):
+        # `!=` would miss a change from 1 to True.
+        if repr(value) != repr(from_json(data)):
             raise InvalidRequestError(
                 "the function changed its argument and returned None, which would delete the "
                 "entry; return the new value"
