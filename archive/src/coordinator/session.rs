@@ -76,8 +76,8 @@ async fn take_over(context: &Context<'_>, id: u64) -> Result<Catalog> {
         let cause = match errors.first() {
             Some(error) => error.to_string(),
             None => format!(
-                "{} was changed by another copy of this cluster, or one of the two has returned to \
-                 an earlier state",
+                "{} was changed by another copy of this cluster, or the target or the cluster has \
+                 returned to an earlier state, as after a recovery",
                 repository.store.describe("")
             ),
         };

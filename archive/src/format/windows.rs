@@ -79,7 +79,7 @@ impl Catalog {
     }
 
     /// Like [`Catalog::windows`], without the times that are known to be damaged or wrong.
-    fn good_windows<'a>(&self, keyspace: &'a Keyspace) -> Vec<(Window, &'a Chain)> {
+    pub(crate) fn good_windows<'a>(&self, keyspace: &'a Keyspace) -> Vec<(Window, &'a Chain)> {
         let windows = self.windows(keyspace).into_iter().flat_map(|(mut window, chain)| {
             window.last_ms = self.last_true_ms(keyspace, chain).unwrap_or(window.last_ms);
             window.without(&chain.lost).into_iter().map(move |part| (part, chain))

@@ -30,7 +30,8 @@ pub(super) fn named<'a>(catalog: &'a Catalog, name: Option<&str>) -> Result<Vec<
 
 fn outside(catalog: &Catalog, name: &str, at_ms: u64) -> Error {
     let keyspaces = catalog.keyspaces.values().filter(|it| it.definition.name == name);
-    let mut windows = Vec::from_iter(keyspaces.flat_map(|it| catalog.windows(it)).map(|it| it.0));
+    let windows = keyspaces.flat_map(|it| catalog.good_windows(it));
+    let mut windows = Vec::from_iter(windows.map(|it| it.0));
     tiny_sort::stable::sort_by_key(&mut windows, |it| {
         it.first_ms.abs_diff(at_ms).min(it.last_ms.abs_diff(at_ms))
     });
@@ -38,7 +39,11 @@ fn outside(catalog: &Catalog, name: &str, at_ms: u64) -> Error {
     tiny_sort::stable::sort_by_key(&mut windows, |it| it.first_ms);
     let windows = Vec::from_iter(windows.iter().map(ToString::to_string)).join(", and from ");
     ErrorKind::OutsideWindow.with_message(match windows.is_empty() {
-        true => format!("keyspace {name:?} has no window, because it has no complete base"),
+        true => {
+            format!(
+                "keyspace {name:?} has no window, because it has no complete base that is intact"
+            )
+        }
         false => format!(
             "{} is outside the window of keyspace {name:?}, which can be restored from {windows}",
             format_time(at_ms)

@@ -13,6 +13,9 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use std::sync::Arc;
 
+const DAMAGE_ADVICE: &str = "the points that need only other files can be restored. `treering \
+     archive status` shows the times that a running archive has found to be lost";
+
 /// Runs `treering restore --verify`.
 pub(super) async fn run(arguments: &Restore, mut input: Input, at_ms: Option<u64>) -> Result<()> {
     let name = arguments.keyspace.as_deref();
@@ -28,7 +31,9 @@ pub(super) async fn run(arguments: &Restore, mut input: Input, at_ms: Option<u64
         let bar = progress_bar(&arguments.target, 0, "verifying the archive: {bytes}");
         let bad_files = archive.bad_files(name, &bar).await?;
         drop(bar);
-        report::refuse_bad_files(arguments, &bad_files)?;
+        report::refuse_bad_files(arguments, &bad_files).map_err(|error| {
+            error.exit.with_message(format!("{}; {DAMAGE_ADVICE}", error.message))
+        })?;
         if !arguments.target.json {
             output::print_line("the files of all points are intact; reading one point")?;
         }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use treering_cli::base::exit::Result;
 use treering_cli::base::output;
 use treering_cli::connection::{Effect, Target};
+use treering_client::proto::StatusRequest;
 use treering_dataplane::base::wire::peer::planned_node::Fate;
 use treering_dataplane::base::wire::peer::recovery_client::RecoveryClient;
 use treering_dataplane::base::wire::peer::{PlannedKeyspace, RecoverRequest, RecoveryPlan};
@@ -14,6 +15,8 @@ use treering_dataplane::base::wire::peer::{PlannedKeyspace, RecoverRequest, Reco
 const CONFIRMATION: &str = "recover";
 /// The text output lists at most this many tablets of a keyspace.
 const LISTED_TABLET_COUNT_MAX: usize = 32;
+const ARCHIVE_NOTE: &str = "the archive stops if its target is newer than the recovered metadata; \
+     run `treering archive stop --force`, and then `treering archive start` with its settings";
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum RecoverCommand {
@@ -69,9 +72,17 @@ impl RecoverCommand {
         // The response is empty if another run has finished the recovery in the meantime.
         let plan = if performed.is_done { plan } else { performed };
         match target.json {
-            true => output::print_json(&plan_json(&plan, "recovered")),
-            false => output::print(result_text(&plan)),
+            true => output::print_json(&plan_json(&plan, "recovered"))?,
+            false => output::print(result_text(&plan))?,
         }
+        // The recovery has succeeded, even if the status is not available.
+        if !plan.keeps_metadata
+            && let Ok(status) = target.status(StatusRequest::default()).await
+            && status.archive.is_some_and(|it| it.is_running)
+        {
+            output::print_stderr(ARCHIVE_NOTE);
+        }
+        Ok(())
     }
 }
 

@@ -65,6 +65,12 @@ pub(crate) fn assert_contains(text: impl AsRef<str>, part: &str) {
     assert!(text.as_ref().contains(part), "{part:?} is not in {:?}", text.as_ref());
 }
 
+#[track_caller]
+pub(crate) fn assert_output(output: &std::process::Output, is_success: bool, warning: &str) {
+    assert_eq!(output.status.success(), is_success, "{output:?}");
+    assert_contains(String::from_utf8_lossy(&output.stderr), warning);
+}
+
 /// Asserts that `restore --verify` refuses `backup` and names `file`.
 #[track_caller]
 fn assert_refused_by_name(backup: &str, file: &Path) {

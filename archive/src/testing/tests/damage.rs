@@ -110,6 +110,12 @@ fn deleted_log_file_becomes_a_hole_within_minutes_and_until_it_is_put_back() {
         cluster.until_problem("so keyspace \"raft\" has a hole from").await;
         cluster.until("a new base", |it| it.report(RAFT).windows.len() == 2).await;
         assert_eq!(cluster.report(RAFT).windows[0].last_ms, intact_ms);
+        let refusal = cluster.snapshot().open().await.unwrap().points(Some("raft"), Some(1)).await;
+        assert_fails(
+            refusal,
+            ErrorKind::OutsideWindow,
+            &cluster.report(RAFT).windows[0].to_string(),
+        );
         cluster.check_windows().await;
 
         cluster.bucket.lock().contents.files.insert(name, contents);

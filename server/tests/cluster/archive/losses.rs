@@ -1,7 +1,7 @@
 //! Commands that destroy the last copy of data, and restores that replace stale data.
 
 use super::*;
-use crate::backup::assert_contains;
+use crate::backup::{assert_contains, assert_output};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use std::process::Output;
 
@@ -15,12 +15,6 @@ fn typing(node: &NodeProcess, arguments: &[&str], answer: &str) -> Output {
     let mut program = node.program();
     program.args(arguments).args(["--node", &node.client_address]).stdin(terminal);
     program.output().unwrap()
-}
-
-#[track_caller]
-fn assert_output(output: &Output, is_success: bool, warning: &str) {
-    assert_eq!(output.status.success(), is_success, "{output:?}");
-    assert_contains(String::from_utf8_lossy(&output.stderr), warning);
 }
 
 #[test]
@@ -72,13 +66,14 @@ fn restore_names_the_last_intact_time_and_falls_back_to_it() {
 
     let loss = "is missing, so the restore must return to the last intact time 20";
     assert_contains(node.cli_err(&target.open("restore -k ledger --as copy")), loss);
+    assert_contains(node.cli_err(&target.open("restore --verify")), "is missing; the points that");
     assert_output(&node.cli(&target.open("restore -k ledger --as copy --accept-loss")), true, loss);
     assert_eq!(scan(&node, "copy"), expected);
 }
 
 #[test]
 #[ignore = "ci"]
-fn merge_of_the_recovery_page_replaces_stale_values_and_keeps_newer_ones() {
+fn recovery_page_replaces_only_stale_values_and_resumes_the_archive() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/recovery.md");
     let page = std::fs::read_to_string(path).unwrap();
     let flags = page.split_once("\n5. ").unwrap().1.split('`').nth(1).unwrap();
@@ -101,7 +96,10 @@ fn merge_of_the_recovery_page_replaces_stale_values_and_keeps_newer_ones() {
     first.kill();
     second.kill();
     survivor.launch();
-    crate::recover::recover(&survivor, &[1, 2]);
+    wait_until("a recovery can be planned", || {
+        survivor.cli(&["recover", "--dead", "1,2", "--dry-run"]).status.success()
+    });
+    assert_output(&survivor.cli(&["recover", "--dead", "1,2", "--yes"]), true, "stop --force");
     ok(&survivor, "status --wait");
     for (name, (time, mut expected)) in names.into_iter().zip(points) {
         ok(&survivor, &format!("put -k {name} 7 newer"));
@@ -111,4 +109,10 @@ fn merge_of_the_recovery_page_replaces_stale_values_and_keeps_newer_ones() {
         survivor.cli_ok(&target.open(&format!("restore -k {name} --at {time} {flags}")));
         assert_eq!(scan(&survivor, name), expected, "{name}");
     }
+
+    ok(&survivor, "archive stop --force");
+    survivor.cli_ok(&target.start(SCHEDULE));
+    let started_ms = now_ms();
+    let status = wait_for_status(&survivor, |it| report(it, "raft").protected_ms > started_ms);
+    assert!(report(&status, "raft").windows.len() > 1, "{status:?}");
 }
