@@ -8,8 +8,9 @@ use crate::availability::Availability;
 use crate::duration::format_duration;
 use crate::health::{
     DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
-    is_short_of_space, is_skewed,
+    is_skewed, without_advice,
 };
+use crate::space::{has_room_to_drain, used_percent};
 use crate::upgrade::is_too_old;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -96,7 +97,10 @@ fn down_nodes(status: &StatusResponse) -> BTreeSet<u64> {
 }
 
 /// Returns the replicated keyspaces that have a replica on the node `id`.
-fn keyspaces_on(status: &StatusResponse, id: u64) -> impl Iterator<Item = &KeyspaceStatus> + Clone {
+pub(crate) fn keyspaces_on(
+    status: &StatusResponse,
+    id: u64,
+) -> impl Iterator<Item = &KeyspaceStatus> + Clone {
     let has_replica =
         move |it: &&KeyspaceStatus| it.tablets.iter().any(|it| it.members.contains(&id));
     status.keyspaces.iter().filter(|it| it.engine != "local").filter(has_replica)
@@ -337,14 +341,16 @@ fn missing_leader(status: &StatusResponse) -> Option<Problem> {
 }
 
 fn faults(status: &StatusResponse) -> Option<Problem> {
-    let describe = |node: &NodeStatus| (!node.trouble.is_empty()).then(|| node.trouble.clone());
+    let describe = |node: &NodeStatus| {
+        (!node.trouble.is_empty()).then(|| without_advice(&node.trouble).to_owned())
+    };
     let (mut problem, _) = on_live_nodes(status, ["is degraded", "are degraded"], describe)?;
     // A fault arrives as text, which starts with the fixed part of its message.
     let find = |start: &str| {
         status.nodes.iter().find(|node| node.trouble.starts_with(start)).map(|node| node.id)
     };
     if let Some(id) = find(DISK_FULL) {
-        problem.remedies.push(make_room(status, id));
+        problem.remedies.extend(make_room(status, id));
     }
     if let Some(id) = find(STORAGE_FAILED) {
         let purpose = format!("Restart node {id}. With systemd, run on its host");
@@ -398,43 +404,50 @@ fn archive(status: &StatusResponse) -> Option<Problem> {
     })
 }
 
-fn make_room(status: &StatusResponse, id: u64) -> Remedy {
-    let is_short = |node: &NodeStatus| {
-        let load = node.load.as_ref();
-        node.trouble == DISK_FULL
-            || load.is_some_and(|it| is_short_of_space(it.disk_used_bytes, it.disk_capacity_bytes))
-    };
-    if status.nodes.iter().any(|it| it.id == id && is_drained(it, keyspaces_on(status, id).count()))
-    {
+fn make_room(status: &StatusResponse, id: u64) -> Vec<Remedy> {
+    let holds_data = |it: &NodeStatus| !is_drained(it, keyspaces_on(status, it.id).count());
+    if status.nodes.iter().any(|it| it.id == id && !holds_data(it)) {
         // Other files can leave a node too little space even for deletes.
         let mut purpose =
             format!("Node {id} is drained. If this lasts, free space on it, or remove it");
         if status.keyspaces.iter().any(|it| it.engine == "local") {
             purpose += " (this discards its entries of local keyspaces)";
         }
-        return remedy(purpose, format!("treering node remove {id}"));
+        return vec![remedy(purpose, format!("treering node remove {id}"))];
     }
-    let others = status.nodes.iter().filter(|it| it.id != id && !it.is_down && it.weight > 0);
-    let room_count = others.filter(|it| !is_short(it)).count();
-    if room_count == 0 || keyspaces_on(status, id).any(|it| it.replicas as usize > room_count) {
-        let purpose =
-            "Too few other nodes can take its replicas. If this lasts, free space or add a node";
-        return remedy(purpose, format!("treering serve --join {}", seed(status)));
+    let mut remedies = vec![match has_room_to_drain(status, id) {
+        true => remedy(
+            format!("Free space on node {id}, or move its data to the other nodes"),
+            format!("treering node drain {id}"),
+        ),
+        false => remedy(
+            format!(
+                "Too few nodes have room for the data of node {id}. If this lasts, free space or \
+                 add a node"
+            ),
+            format!("treering serve --join {}", seed(status)),
+        ),
+    }];
+    let mut draining = status.nodes.iter().filter(|it| it.weight == 0 && holds_data(it));
+    if let Some(NodeStatus { id, .. }) = draining.find(|it| !has_room_to_drain(status, it.id)) {
+        let purpose = format!(
+            "The drain of node {id} may lack the room to finish. To cancel it, restore the node's \
+             weight, which is 100 by default"
+        );
+        remedies.push(remedy(purpose, format!("treering node set-weight {id} 100")));
     }
-    let purpose = format!("Free space on node {id}, or move its data to the other nodes");
-    remedy(purpose, format!("treering node drain {id}"))
+    remedies
 }
 
 fn full_disks(status: &StatusResponse) -> Option<Problem> {
     let describe = |node: &NodeStatus| {
-        let load = node.load.as_ref().filter(|_| node.trouble.is_empty())?;
-        let used = load.disk_used_bytes.saturating_mul(100);
-        let percent = used.checked_div(load.disk_capacity_bytes)?;
-        (percent >= DISK_WARNING_PERCENT).then(|| format!("uses {percent}% of its disk space"))
+        let percent = used_percent(node);
+        (node.trouble.is_empty() && percent >= DISK_WARNING_PERCENT)
+            .then(|| format!("uses {percent}% of its disk space"))
     };
     let predicates = ["is running out of disk space", "are running out of disk space"];
     let (problem, first) = on_live_nodes(status, predicates, describe)?;
-    Some(Problem { remedies: vec![make_room(status, first)], ..problem })
+    Some(Problem { remedies: make_room(status, first), ..problem })
 }
 
 fn overload(status: &StatusResponse) -> Option<Problem> {

@@ -35,9 +35,10 @@ pub fn describe_certificate(left_s: i64) -> Option<String> {
     Some(format!("the TLS certificate or its CA {predicate}"))
 }
 
-/// Returns true if a disk is 85% full. Its reserve can then make it reject writes.
-pub fn is_short_of_space(used_bytes: u64, capacity_bytes: u64) -> bool {
-    capacity_bytes > 0 && used_bytes.saturating_mul(100) >= capacity_bytes.saturating_mul(85)
+/// Returns a node's fault as it is shown beside the remedies, which know whether a drain can help.
+/// The commands of earlier releases need the whole of [`DISK_FULL`] to recognize that fault.
+pub fn without_advice(trouble: &str) -> &str {
+    trouble.split_once(';').filter(|_| trouble == DISK_FULL).map_or(trouble, |it| it.0)
 }
 
 /// Returns true if a clock that is `skew_ms` from the cluster time counts as wrong.

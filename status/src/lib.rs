@@ -8,6 +8,7 @@
 //! | [`text`], [`duration`], [`size`] | Escape user text; parse and format quantities. |
 //! | [`health`] | The gauges and the messages with which a node reports its health. |
 //! | [`availability`] | Finds the tablets that lack replicas. |
+//! | [`space`] | Judges how much room the disks have left. |
 //! | [`diagnosis`] | Derives the problems of a cluster, and their remedies. |
 //! | [`hot_spots`], [`tablets`] | Sum the hot keys and tablets; interpret splits. |
 //! | [`upgrade`] | Describes an unfinished upgrade. |
@@ -22,6 +23,7 @@ pub mod duration;
 pub mod health;
 pub mod hot_spots;
 pub mod size;
+pub mod space;
 pub mod tablets;
 pub mod text;
 pub mod upgrade;

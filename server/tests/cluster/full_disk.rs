@@ -298,7 +298,9 @@ mod long {
             // With more weight, the join would take replicas from the others, and the drain would
             // have to return some to their full disks.
             let fourth = NodeProcess::start(&["--join", &nodes[1].1.peer_address, "--weight", "1"]);
-            fourth.cli_ok(&["node", "drain", "1"]);
+            let warning = "may stall or fill their disks; add a node, or cancel it with \
+                           `treering node set-weight 1 100`";
+            crate::backup::assert_output(&fourth.cli(&["node", "drain", "1"]), true, warning);
             wait_until("node 1 is drained", || {
                 fourth.cli(&["node", "remove", "1"]).status.success()
             });

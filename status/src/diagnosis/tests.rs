@@ -148,7 +148,42 @@ fn drain_is_advised_only_if_other_nodes_have_room() {
     status.nodes[0].trouble = DISK_FULL.to_owned();
     assert_eq!(commands(&diagnose(&status)[0])[0], "treering node drain 1");
     status.nodes.iter_mut().for_each(|node| node.trouble = DISK_FULL.to_owned());
-    assert_eq!(commands(&diagnose(&status)[0])[0], "treering serve --join db1:4201");
+    let problem = &diagnose(&status)[0];
+    assert_eq!(commands(problem)[0], "treering serve --join db1:4201");
+    assert!(problem.reports[0].ends_with("until space is freed"), "{:?}", problem.reports);
+}
+
+#[test]
+fn reserve_does_not_count_as_room() {
+    let load = |disk_used_bytes, disk_reserve_bytes| NodeLoad {
+        disk_used_bytes,
+        disk_capacity_bytes: 100,
+        disk_reserve_bytes,
+        ..Default::default()
+    };
+    let mut status = cluster(4);
+    status.nodes[0].load = Some(load(72, 0));
+    assert_eq!(titles(&diagnose(&status)), []);
+    status.nodes[0].load = Some(load(72, 20));
+    assert_eq!(titles(&diagnose(&status)), [(Warning, "Node 1 is running out of disk space")]);
+    assert_eq!(commands(&diagnose(&status)[0]), ["treering node drain 1"]);
+    status.nodes[1].load = Some(load(68, 20));
+    assert_eq!(commands(&diagnose(&status)[0]), ["treering serve --join db1:4201"]);
+}
+
+#[test]
+fn drain_that_does_not_fit_is_not_advised_and_can_be_cancelled() {
+    let load = |disk_used_bytes, disk_capacity_bytes| {
+        Some(NodeLoad { disk_used_bytes, disk_capacity_bytes, ..Default::default() })
+    };
+    let mut status = cluster(4);
+    status.nodes.iter_mut().for_each(|node| node.load = load(55, 100));
+    status.nodes[0].load = load(90, 100);
+    assert_eq!(commands(&diagnose(&status)[0]), ["treering node drain 1"]);
+    status.nodes[0].load = load(91, 100);
+    assert_eq!(commands(&diagnose(&status)[0]), ["treering serve --join db1:4201"]);
+    status.nodes[0].weight = 0;
+    assert_eq!(commands(&diagnose(&status)[0])[1], "treering node set-weight 1 100");
 }
 
 #[test]

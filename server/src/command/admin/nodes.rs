@@ -8,9 +8,10 @@ use treering_cli::base::output;
 use treering_cli::connection::Target;
 use treering_cli::connection::target::{admin_client, call};
 use treering_client::proto::{
-    ChangeNodeRequest, RemoveNodeRequest, StatusRequest, StopMovesRequest,
+    ChangeNodeRequest, NodeStatus, RemoveNodeRequest, StatusRequest, StopMovesRequest,
 };
 use treering_status::availability::stop_obstacles;
+use treering_status::space::has_room_to_drain;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum Switch {
@@ -87,7 +88,8 @@ pub(crate) enum NodeCommand {
     /// Move all replicas off a node so that it can be removed
     ///
     /// Sets the node's weight to 0 and returns without waiting. Run `treering status --wait`, and
-    /// then `treering node remove`.
+    /// then `treering node remove`. To cancel a drain, restore the earlier weight with
+    /// `treering node set-weight`.
     Drain(Node),
     /// Remove a drained or permanently dead node from the cluster
     Remove {
@@ -118,6 +120,9 @@ pub(crate) enum NodeCommand {
 impl NodeCommand {
     pub(super) async fn run(self) -> Result<()> {
         match self {
+            NodeCommand::SetWeight { node: Node { target, id }, weight: 0 } => {
+                drain(&target, id).await?
+            }
             NodeCommand::SetWeight { node: Node { target, id }, weight } => {
                 let request = ChangeNodeRequest { id, weight: Some(weight), ..Default::default() };
                 call!(target, Change, admin_client, change_node(request))?;
@@ -142,8 +147,7 @@ impl NodeCommand {
                 }
             }
             NodeCommand::Drain(Node { target, id }) => {
-                let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
-                call!(target, Change, admin_client, change_node(request))?;
+                drain(&target, id).await?;
                 if !target.json {
                     output::print_line(&format!(
                         "draining node {id}; run `treering status` to see the progress"
@@ -166,6 +170,23 @@ impl NodeCommand {
         }
         Ok(())
     }
+}
+
+/// Sets the weight of a node to 0, and warns if its data may not fit on the others.
+async fn drain(target: &Target, id: u64) -> Result<()> {
+    // Without a status, only the warning is lost.
+    let status = target.status(StatusRequest::default()).await.unwrap_or_default();
+    let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
+    call!(target, Change, admin_client, change_node(request))?;
+    let node = status.nodes.iter().find(|it| it.id == id && it.weight > 0);
+    if let Some(NodeStatus { weight, .. }) = node.filter(|_| !has_room_to_drain(&status, id)) {
+        output::print_stderr(&format!(
+            "too few nodes are up and have room for the data of node {id}, so the drain may stall \
+             or fill their disks; add a node, or cancel it with \
+             `treering node set-weight {id} {weight}`"
+        ));
+    }
+    Ok(())
 }
 
 async fn can_stop(target: &Target, id: u64, waits: bool) -> Result<()> {

@@ -24,7 +24,7 @@ use treering_status::diagnosis::{
 };
 use treering_status::health::{
     HELD_BYTES, HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS, RAFT_COPYING,
-    RAFT_LEADERS, describe_certificate, describe_skew, is_skewed,
+    RAFT_LEADERS, describe_certificate, describe_skew, is_skewed, without_advice,
 };
 use treering_status::size::format_bytes;
 use treering_status::{compat, upgrade};
@@ -164,7 +164,7 @@ fn node_notes(status: &StatusResponse, node: &NodeStatus) -> Vec<String> {
     let absence = describe_absence(status, node).map(|text| escape_message(&text));
     let names_maintenance = absence.as_ref().is_some_and(|it| it.ends_with("in maintenance"));
     let notes = [
-        (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
+        (!node.trouble.is_empty()).then(|| escape(without_advice(&node.trouble)).to_string()),
         absence,
         node.is_starting.then(|| "is starting, and serves no clients yet".to_owned()),
         (node.is_in_maintenance && !names_maintenance).then(|| "is in maintenance".to_owned()),

@@ -115,7 +115,8 @@ impl LoadSampler {
             load.requests_per_s = total.round() as u32;
             load.hot_key_permille = (1000.0 * hottest_share.unwrap_or(0.0)).round() as u32;
         }
-        load.disk_used_bytes = disk_used_bytes(&driver.store().db().stats());
+        let stats = driver.store().db().stats();
+        load.disk_used_bytes = disk_used_bytes(&stats);
         // The capacity stays 0, which means unknown, if the file system does not report it.
         if let Ok(disk) = rustix::fs::statvfs(&self.data) {
             let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -125,7 +126,7 @@ impl LoadSampler {
             node.report_load(load);
             self.set_limits(driver, node);
         });
-        self.fullness.observe(&load, driver.store().no_space_count())
+        self.fullness.observe(&load, stats.disk_reserve_bytes, driver.store().no_space_count())
     }
 
     fn set_limits(&self, driver: &Driver, node: &mut Node) {

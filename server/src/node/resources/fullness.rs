@@ -4,7 +4,7 @@
 //! rejects only large ones. The disk stays full here until its free space changes.
 
 use treering_replication::membership::NodeLoad;
-use treering_status::health::is_short_of_space;
+use treering_status::space::{SHORT_SPACE_PERCENT, space_percent};
 
 /// A change of the free space by this much shows that space was freed, or that writes fit.
 const CHANGE_BYTES_MIN: u64 = 1 << 20;
@@ -18,7 +18,12 @@ pub(crate) struct Fullness {
 
 impl Fullness {
     /// Returns whether the disk is full. `refusal_count` writes have failed for lack of space.
-    pub(crate) fn observe(&mut self, load: &NodeLoad, refusal_count: u64) -> bool {
+    pub(crate) fn observe(
+        &mut self,
+        load: &NodeLoad,
+        reserve_bytes: u64,
+        refusal_count: u64,
+    ) -> bool {
         let (used_bytes, capacity_bytes) = (load.disk_used_bytes, load.disk_capacity_bytes);
         let free_bytes = capacity_bytes.saturating_sub(used_bytes);
         if std::mem::replace(&mut self.refusal_count, refusal_count) != refusal_count {
@@ -26,7 +31,7 @@ impl Fullness {
         }
         self.free_bytes.take_if(|it| {
             it.abs_diff(free_bytes) >= CHANGE_BYTES_MIN
-                || !is_short_of_space(used_bytes, capacity_bytes)
+                || space_percent(used_bytes, capacity_bytes, reserve_bytes) < SHORT_SPACE_PERCENT
         });
         self.free_bytes.is_some()
     }
@@ -39,11 +44,11 @@ mod tests {
     #[test]
     fn disk_is_full_from_a_refusal_until_its_free_space_changes() {
         let mut fullness = Fullness::default();
-        let samples = [(92, 0), (92, 1), (92, 1), (90, 1), (90, 2), (91, 2), (50, 3)];
+        let samples = [(72, 0), (72, 1), (72, 1), (70, 1), (70, 2), (71, 2), (50, 3)];
         let verdicts = samples.map(|(used_mib, refusal_count): (u64, u64)| {
             let mut load = NodeLoad::default();
             (load.disk_used_bytes, load.disk_capacity_bytes) = (used_mib << 20, 100 << 20);
-            fullness.observe(&load, refusal_count)
+            fullness.observe(&load, 25 << 20, refusal_count)
         });
         assert_eq!(verdicts, [false, true, true, false, true, false, false]);
     }

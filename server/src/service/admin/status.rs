@@ -27,6 +27,7 @@ use treering_replication::cluster::{ClusterVersion, Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::version::Conflict;
+use treering_status::space::clear_blocked_estimates;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -259,6 +260,7 @@ impl AdminService {
                 keyspace_status(id, keyspace, self.moves.time_left(self.clock.elapsed(), id))
             })
             .collect();
+        clear_blocked_estimates(&mut response);
         reconcile(&mut response);
         response
     }
