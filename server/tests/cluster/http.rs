@@ -14,6 +14,16 @@ fn request(
     content_type: Option<&str>,
     body: &[u8],
 ) -> (u16, String) {
+    try_request(address, request_line, content_type, body).unwrap()
+}
+
+/// Like [`request`], for a server that may refuse or reset the connection while it starts.
+pub(crate) fn try_request(
+    address: &str,
+    request_line: &str,
+    content_type: Option<&str>,
+    body: &[u8],
+) -> std::io::Result<(u16, String)> {
     let content_type =
         content_type.map(|value| format!("Content-Type: {value}\r\n")).unwrap_or_default();
     let head = format!(
@@ -21,12 +31,12 @@ fn request(
          {content_type}\r\n",
         body.len()
     );
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(&[head.as_bytes(), body].concat()).unwrap();
+    let mut stream = TcpStream::connect(address)?;
+    stream.write_all(&[head.as_bytes(), body].concat())?;
     let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
+    Ok((head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned()))
 }
 
 pub(crate) fn get(address: &str, path: &str) -> (u16, String) {

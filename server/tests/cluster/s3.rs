@@ -2,7 +2,6 @@
 
 use super::http;
 use super::node::{free_address, signal, wait_until};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
@@ -74,8 +73,8 @@ impl S3Server {
         let process = self.process.insert(Process::spawn(command).unwrap());
         wait_until("minio serves", || {
             assert_eq!(process.try_wait().unwrap(), None, "minio has exited");
-            TcpStream::connect(&self.address).is_ok()
-                && http::get(&self.address, "/minio/health/cluster").0 == 200
+            let response = http::try_request(&self.address, "GET /minio/health/cluster", None, b"");
+            matches!(response, Ok((200, _)))
         });
     }
 

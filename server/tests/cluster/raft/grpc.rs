@@ -136,8 +136,13 @@ async fn retries_apply_once_and_invalid_requests_name_the_cause() {
 async fn watches_are_limited_and_release_their_place() {
     const WATCH_COUNT_MAX: usize = 1024;
     let node = start_node(&[]);
+    // Nothing reads the progress messages, and h2 closes a connection whose unread small frames
+    // take half of its window.
+    let endpoint = Channel::from_shared(format!("http://{}", node.client_address)).unwrap();
+    let endpoint = endpoint.initial_connection_window_size(1 << 30);
+    let connect = async || KvClient::new(endpoint.connect().await.unwrap());
     // A connection carries at most 1,024 calls.
-    let (mut clients, mut streams) = ([connect(&node).await, connect(&node).await], Vec::new());
+    let (mut clients, mut streams) = ([connect().await, connect().await], Vec::new());
     for index in 0..WATCH_COUNT_MAX {
         streams.push(clients[index % 2].watch(watch()).await.unwrap());
     }
