@@ -48,6 +48,16 @@ impl Availability {
     }
 }
 
+/// Returns the replicated keyspaces that have a replica on the node `id`.
+pub(crate) fn keyspaces_on(
+    status: &StatusResponse,
+    id: u64,
+) -> impl Iterator<Item = &KeyspaceStatus> + Clone {
+    let has_replica =
+        move |it: &&KeyspaceStatus| it.tablets.iter().any(|it| it.members.contains(&id));
+    status.keyspaces.iter().filter(|it| it.engine != "local").filter(has_replica)
+}
+
 /// Returns the replica sets that have the data of `tablet`. Replicas that are still copying are in
 /// none, and the old replicas of a switched tablet count only `with_old`.
 pub fn sets_with_data(tablet: &TabletStatus, with_old: bool) -> impl Iterator<Item = &[u64]> {

@@ -4,7 +4,7 @@
 //! error messages from users and other nodes, so callers escape them. Its commands are safe to
 //! paste into a shell.
 
-use crate::availability::Availability;
+use crate::availability::{Availability, keyspaces_on};
 use crate::duration::format_duration;
 use crate::health::{
     DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
@@ -94,16 +94,6 @@ fn is_drained(node: &NodeStatus, replica_count: usize) -> bool {
 
 fn down_nodes(status: &StatusResponse) -> BTreeSet<u64> {
     status.nodes.iter().filter(|node| node.is_down).map(|node| node.id).collect()
-}
-
-/// Returns the replicated keyspaces that have a replica on the node `id`.
-pub(crate) fn keyspaces_on(
-    status: &StatusResponse,
-    id: u64,
-) -> impl Iterator<Item = &KeyspaceStatus> + Clone {
-    let has_replica =
-        move |it: &&KeyspaceStatus| it.tablets.iter().any(|it| it.members.contains(&id));
-    status.keyspaces.iter().filter(|it| it.engine != "local").filter(has_replica)
 }
 
 /// Describes for how long a node has been down, and the rebuild of its replicas.

@@ -1,19 +1,21 @@
 //! Judges how much room the disks of the nodes have left.
 
-use crate::diagnosis::keyspaces_on;
+use crate::availability::keyspaces_on;
 use crate::health::DISK_FULL;
 use treering_client::proto::{NodeStatus, StatusResponse};
 
 /// From this [`space_percent`], a node has no room for more replicas and may reject large writes.
 pub const SHORT_SPACE_PERCENT: u64 = 85;
 
-/// Returns how much a node uses of the space that puts can fill, which excludes the reserve of the
-/// storage engine. Returns 0 if the capacity is 0, which means unknown.
+/// Returns the part of a disk that puts can fill, which excludes the reserve of the storage engine.
+/// Returns `None` if the capacity is 0, which means unknown.
+pub fn space_bytes(capacity_bytes: u64, reserve_bytes: u64) -> Option<u64> {
+    (capacity_bytes > 0).then(|| capacity_bytes.saturating_sub(reserve_bytes))
+}
+
+/// Returns how much a node uses of its [`space_bytes`], or 0 if they are unknown.
 pub fn space_percent(used_bytes: u64, capacity_bytes: u64, reserve_bytes: u64) -> u64 {
-    if capacity_bytes == 0 {
-        return 0;
-    }
-    let space_bytes = capacity_bytes.saturating_sub(reserve_bytes);
+    let Some(space_bytes) = space_bytes(capacity_bytes, reserve_bytes) else { return 0 };
     used_bytes.saturating_mul(100).checked_div(space_bytes).map_or(100, |it| it.min(100))
 }
 
@@ -30,9 +32,9 @@ fn is_full(node: &NodeStatus) -> bool {
 
 /// Returns what a node can take before it is short of space. An unknown capacity is unlimited.
 fn room_bytes(node: &NodeStatus) -> u64 {
-    node.load.as_ref().filter(|it| it.disk_capacity_bytes > 0).map_or(u64::MAX, |it| {
-        let space_bytes = it.disk_capacity_bytes.saturating_sub(it.disk_reserve_bytes);
-        (space_bytes.saturating_mul(SHORT_SPACE_PERCENT) / 100).saturating_sub(it.disk_used_bytes)
+    let Some(load) = &node.load else { return u64::MAX };
+    space_bytes(load.disk_capacity_bytes, load.disk_reserve_bytes).map_or(u64::MAX, |bytes| {
+        (bytes.saturating_mul(SHORT_SPACE_PERCENT) / 100).saturating_sub(load.disk_used_bytes)
     })
 }
 

@@ -111,11 +111,16 @@ pub(crate) fn lose(nodes: &mut Nodes, ids: &[u64]) -> Vec<NodeProcess> {
     lost
 }
 
+/// Waits until the survivors have noticed the loss of the nodes `dead`, which are comma-separated.
+pub(crate) fn wait_for_plan(node: &NodeProcess, dead: &str) {
+    let dry_run = ["recover", "--dead", dead, "--dry-run"];
+    wait_until("a recovery can be planned", || node.cli(&dry_run).status.success());
+}
+
 /// Recovers as soon as the survivors have noticed the loss of the leader. Returns the plan.
 pub(crate) fn recover(node: &NodeProcess, dead: &[u64]) -> Value {
     let dead = id_list(dead);
-    let dry_run = ["recover", "--dead", &dead, "--dry-run"];
-    wait_until("a recovery can be planned", || node.cli(&dry_run).status.success());
+    wait_for_plan(node, &dead);
     let output = node.cli_ok(&["recover", "--dead", &dead, "--yes", "--json"]);
     let plan: Value = serde_json::from_str(output.lines().last().unwrap()).unwrap();
     assert_eq!(plan["state"], "recovered");

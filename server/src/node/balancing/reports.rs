@@ -13,6 +13,7 @@ use treering_replication::base::token::Token;
 use treering_replication::cluster::Cluster;
 use treering_replication::membership;
 use treering_replication::node::Node;
+use treering_status::space::space_bytes;
 
 /// The timeout for one node's tablet loads, and the number of nodes that are asked at once.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,9 +37,9 @@ pub(super) struct Report {
 impl Report {
     /// Returns the report with the capacity that the node's data can reach.
     pub(super) fn without_reserve(self) -> NodeReport {
-        let NodeReport { disk_capacity_bytes: bytes, .. } = self.load.report;
+        let bytes = space_bytes(self.load.report.disk_capacity_bytes, self.reserve_bytes);
         // 0 would mean that the capacity is unknown.
-        let disk_capacity_bytes = bytes.saturating_sub(self.reserve_bytes).max(bytes.min(1));
+        let disk_capacity_bytes = bytes.map_or(0, |it| it.max(1));
         NodeReport { disk_capacity_bytes, ..self.load.report }
     }
 }

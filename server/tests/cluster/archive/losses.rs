@@ -96,9 +96,7 @@ fn recovery_page_replaces_only_stale_values_and_resumes_the_archive() {
     first.kill();
     second.kill();
     survivor.launch();
-    wait_until("a recovery can be planned", || {
-        survivor.cli(&["recover", "--dead", "1,2", "--dry-run"]).status.success()
-    });
+    crate::recover::wait_for_plan(&survivor, "1,2");
     assert_output(&survivor.cli(&["recover", "--dead", "1,2", "--yes"]), true, "stop --force");
     ok(&survivor, "status --wait");
     for (name, (time, mut expected)) in names.into_iter().zip(points) {
