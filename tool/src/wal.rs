@@ -131,7 +131,7 @@ impl WalFiles {
         bases
     }
 
-    /// Returns the lowest LSN at which `epoch` may have data.
+    /// Returns the lowest LSN at which `epoch` may have data. The search can take seconds.
     pub(crate) fn lowest_lsn(&self, epoch: u64) -> Option<u64> {
         self.base_lsns(epoch).into_iter().chain(self.lowest_lsn_in_ring(epoch)).min()
     }

@@ -75,11 +75,10 @@ impl WalPlan {
         let files_epoch = inventory.wal_files.epoch();
         let epoch = files_epoch.max(manifest_start.map(|position| position.epoch)).unwrap_or(0);
         let manifest_start = manifest_start.filter(|position| position.epoch == epoch);
-        let lowest_lsn = inventory.wal_files.lowest_lsn(epoch).unwrap_or(0);
+        let search = || inventory.wal_files.lowest_lsn(epoch).unwrap_or(0);
         // Even in a truncated manifest, the WAL start was once valid: all earlier records are
         // flushed.
-        let lsn = manifest_start
-            .map_or(lowest_lsn, |position| frame_ceil(position.lsn).max(position.lsn));
+        let lsn = manifest_start.map_or_else(search, |start| frame_ceil(start.lsn).max(start.lsn));
         let from = WalStart { epoch, lsn };
         let durable_lsn = inventory.base.as_ref().filter(|_| manifest_start.is_some());
         let durable_lsn = durable_lsn.map_or(0, |base| base.state.durable_lsn);
