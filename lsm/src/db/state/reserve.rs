@@ -31,7 +31,7 @@ impl DbInner {
     }
 
     /// Counts an admitted delete of `bytes`, and returns true if it should pause.
-    pub(crate) fn is_pause_due(&self, space: &Assessment, bytes: u64) -> bool {
+    pub(crate) fn charge_delete(&self, space: &Assessment, bytes: u64) -> bool {
         space.is_reserve_short(bytes)
             && self.with_baseline(space, |baseline, _| {
                 let left_bytes = baseline.unpaused_bytes.checked_sub(bytes);

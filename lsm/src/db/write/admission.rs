@@ -285,7 +285,7 @@ impl DbInner {
             if self.has_space(&space, bytes + std::mem::take(&mut slack_bytes), class) {
                 let pauses = class == WriteClass::Delete
                     && stall.is_none()
-                    && self.is_pause_due(&space, bytes);
+                    && self.charge_delete(&space, bytes);
                 return Ok(if pauses { self.pause_delete(space, bytes) } else { space });
             }
             let needs_headroom = bytes > class.share_bytes(space.capacity.reserve_bytes);
