@@ -20,10 +20,31 @@ const IDLE_FACTOR: u32 = 20;
 /// A fetch that takes longer has waited for a stalled peer, which costs nothing.
 const FETCH_COST_MAX: Duration = Duration::from_secs(1);
 
+/// Limits the share of the time that samples take.
+#[derive(Default)]
+struct Pace {
+    sampled_at: Duration,
+    /// The durations of the last 2 samples.
+    costs: [Duration; 2],
+}
+
+impl Pace {
+    fn record(&mut self, now: Duration, cost: Duration) {
+        (self.sampled_at, self.costs) = (now, [self.costs[1], cost]);
+    }
+
+    /// Returns the least time between the last sample and the next.
+    fn pause(&self, node_count: usize, is_growing_fast: bool) -> Duration {
+        // One slow sample has only waited for busy nodes. So have all slow samples during fast
+        // growth, because only a small cluster can grow that fast.
+        let idle_factor = if is_growing_fast { 1 } else { IDLE_FACTOR };
+        (self.costs[0].min(self.costs[1]) * idle_factor).max(PAUSE_PER_NODE * node_count as u32)
+    }
+}
+
 /// Runs until the driver is dropped.
 pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
-    let (mut policy, mut reporting_count) = (SpacePolicy::default(), 0);
-    let (mut sampled_at, mut pause) = (Duration::ZERO, Duration::ZERO);
+    let (mut policy, mut pace, mut reporting_count) = (SpacePolicy::default(), Pace::default(), 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let state = meta.state();
@@ -34,7 +55,8 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
         let (start, count) = (clock.elapsed(), loads.values().flatten().count());
         let has_new_node = std::mem::replace(&mut reporting_count, count) < count;
         let interval = policy.observe(clock.now().steady_us, &state.cluster, &loads);
-        if !interval.is_some_and(|it| has_new_node || start >= sampled_at + it.max(pause)) {
+        let pause = pace.pause(count, policy.is_growing_fast());
+        if !interval.is_some_and(|it| has_new_node || start >= pace.sampled_at + it.max(pause)) {
             continue;
         }
         let nodes = loads.into_keys().collect();
@@ -55,13 +77,25 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
                 commit(&meta, clock, command, reason).await;
             }
         }
-        // Only little data can grow that fast, so a slow sample has waited for busy nodes.
-        let idle_factor = if policy.is_growing_fast() { 1 } else { IDLE_FACTOR };
-        (sampled_at, pause) =
-            (clock.elapsed(), (cost * idle_factor).max(PAUSE_PER_NODE * count as u32));
+        pace.record(clock.elapsed(), cost);
     }
 }
 
 fn has_same_goals(one: &Cluster, other: &Cluster) -> bool {
     one.keyspaces().map(|it| it.1.goal()).eq(other.keyspaces().map(|it| it.1.goal()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_slow_samples_without_fast_growth_cause_a_long_pause() {
+        let mut pace = Pace::default();
+        let pauses_ms = [10, 900, 800, 10].map(|cost_ms| {
+            pace.record(Duration::ZERO, Duration::from_millis(cost_ms));
+            [false, true].map(|is_growing_fast| pace.pause(5, is_growing_fast).as_millis())
+        });
+        assert_eq!(pauses_ms, [[500, 500], [500, 500], [16_000, 800], [500, 500]]);
+    }
 }
