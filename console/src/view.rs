@@ -21,8 +21,8 @@ use treering_replication::quorum::metrics::{
 };
 use treering_status::availability::Availability;
 use treering_status::compat::release;
-use treering_status::diagnosis::{self, Problem, fold_gauge};
-use treering_status::health::RAFT_LEADERS;
+use treering_status::diagnosis::{self, Problem};
+use treering_status::health::{RAFT_LEADERS, fold_gauge};
 use treering_status::hot_spots::{self, is_truncated};
 use treering_status::tablets::{is_fixed, split_target};
 use treering_status::text::{escape, escape_message};

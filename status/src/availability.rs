@@ -1,7 +1,6 @@
 //! Derives from the status of a cluster which tablets lack replicas, or would if a node stopped.
 
-use crate::diagnosis::fold_gauge;
-use crate::health::RAFT_COPYING;
+use crate::health::{RAFT_COPYING, fold_gauge};
 use std::collections::BTreeSet;
 use treering_client::proto::{KeyspaceStatus, NodeStatus, StatusResponse, TabletStatus};
 

@@ -8,7 +8,7 @@ use crate::availability::{Availability, keyspaces_on};
 use crate::duration::format_duration;
 use crate::health::{
     DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
-    is_skewed, without_advice,
+    fold_gauge, is_skewed, without_advice,
 };
 use crate::space::{has_room_to_drain, used_percent};
 use crate::upgrade::is_too_old;
@@ -65,11 +65,6 @@ pub struct Remedy {
 
 fn remedy(purpose: impl Into<String>, command: impl Into<String>) -> Remedy {
     Remedy { purpose: purpose.into(), command: command.into() }
-}
-
-/// Combines the values of the gauge `name` over all keyspaces of a node with `fold`.
-pub fn fold_gauge(node: &NodeStatus, name: &str, fold: fn(u64, u64) -> u64) -> u64 {
-    node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).fold(0, fold)
 }
 
 /// Returns true if a node reports a fault or has a wrong clock.

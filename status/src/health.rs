@@ -1,5 +1,7 @@
 //! The gauges, fault messages, clock skew and certificate with which a node reports its health.
 
+use treering_client::proto::NodeStatus;
+
 pub const OLDEST_UNVERIFIED_MS: &str = "oldest tablet not verified, ms";
 pub const HELD_RECORDS: &str = "records held as substitute";
 pub const HELD_BYTES: &str = "bytes held as substitute";
@@ -23,6 +25,11 @@ pub const STORAGE_FAILED: &str = "the storage engine rejects writes until the no
 const SKEW_MAX_MS: u64 = 500;
 /// The expiry of a certificate is reported from this many days before it.
 const CERTIFICATE_WARNING_DAYS: i64 = 14;
+
+/// Combines the values of the gauge `name` over all keyspaces of a node with `fold`.
+pub fn fold_gauge(node: &NodeStatus, name: &str, fold: fn(u64, u64) -> u64) -> u64 {
+    node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).fold(0, fold)
+}
 
 /// Describes a certificate that is valid for `left_s` more seconds, unless that is long enough.
 pub fn describe_certificate(left_s: i64) -> Option<String> {

@@ -20,8 +20,7 @@ use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_lsm::Db;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
-use treering_status::diagnosis::fold_gauge;
-use treering_status::health::{DISK_FULL, RAFT_COPYING};
+use treering_status::health::{DISK_FULL, RAFT_COPYING, fold_gauge};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The node rejoins after this many checks in which the engines could have repaired the corruption,

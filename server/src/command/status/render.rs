@@ -19,12 +19,10 @@ use treering_cli::base::text::{counted, escape, escape_message};
 use treering_cli::options::factor::format_factor;
 use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
 use treering_status::availability::Availability;
-use treering_status::diagnosis::{
-    describe_absence, describe_links, fold_gauge, is_degraded, node_state,
-};
+use treering_status::diagnosis::{describe_absence, describe_links, is_degraded, node_state};
 use treering_status::health::{
     HELD_BYTES, HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS, RAFT_COPYING,
-    RAFT_LEADERS, describe_certificate, describe_skew, is_skewed, without_advice,
+    RAFT_LEADERS, describe_certificate, describe_skew, fold_gauge, is_skewed, without_advice,
 };
 use treering_status::size::format_bytes;
 use treering_status::{compat, upgrade};

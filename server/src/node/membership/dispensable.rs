@@ -8,7 +8,7 @@ use treering_dataplane::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusRespo
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
 use treering_status::availability::{sets_with_data, unfitness};
-use treering_status::diagnosis::fold_gauge;
+use treering_status::health::fold_gauge;
 
 const CORRUPT: &str = "has corrupt data too";
 
