@@ -413,7 +413,7 @@ impl Engine for Raft {
             REQUESTS_TOKEN => {
                 self.has_request_timer = false;
                 self.requests
-                    .tick(cx)
+                    .tick(cx, &std::mem::take(&mut self.shared.new_leaders))
                     .into_iter()
                     .for_each(|attempt| self.try_locally(cx, attempt));
             }
@@ -425,6 +425,7 @@ impl Engine for Raft {
     fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
         self.requests.on_cluster_changed();
         if self.add_groups(cx) {
+            self.shared.new_leaders.clear();
             self.requests.on_split(cx);
             self.load_more(cx);
         }

@@ -149,6 +149,11 @@ impl Consensus {
         Some(Member(self.node.raft.leader_id)).filter(|leader| leader.0 != 0)
     }
 
+    /// Returns whether this replica has voted for another one in its term.
+    pub(super) fn has_voted_for_other(&self) -> bool {
+        ![0, self.node.raft.id].contains(&self.node.raft.vote)
+    }
+
     pub(super) fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }

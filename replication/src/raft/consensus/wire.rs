@@ -146,6 +146,11 @@ impl RaftMessage {
         self.starts_log.then_some(Position { term: self.log_term, index: self.index })
     }
 
+    /// Returns the last entry of the sender's log. It is meaningful only in a request for a vote.
+    pub(crate) fn last(&self) -> Position {
+        Position { term: self.log_term, index: self.index }
+    }
+
     /// Returns whether this only reports a newer term to a deposed leader. It
     /// acknowledges nothing.
     pub(crate) fn is_term_notice(&self) -> bool {

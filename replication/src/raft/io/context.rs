@@ -21,7 +21,7 @@ use crate::request::program::Interpreter;
 use crate::request::{Level, Request, Response, Version};
 use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest};
 use bytes::Bytes;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -194,6 +194,8 @@ pub(crate) struct Shared {
     pub(crate) builder: BatchBuilder,
     /// Replies to the requests of this node's own clients.
     pub(crate) replies: VecDeque<(u64, Reply)>,
+    /// The leaders that the local replicas have learned of since the last tick of the requests.
+    pub(crate) new_leaders: BTreeMap<TabletId, NodeId>,
     /// Messages between the groups of this engine.
     pub(crate) commit_messages: VecDeque<(RangeId, CommitMessage)>,
     /// The groups that have a request for a page of a snapshot in flight, or are about to.

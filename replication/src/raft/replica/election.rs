@@ -27,6 +27,8 @@ const RETRY_US_MIN: u64 = 100_000;
 const RETRY_US_MAX: u64 = 800_000;
 /// The time that an election gets before a participant starts another one.
 const ELECTION_US: u64 = 1_200_000;
+/// The same, for a participant that has refused its vote to a worse candidate that needs it.
+const CONTESTED_US: u64 = 200_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Election {
@@ -43,6 +45,8 @@ pub(super) struct Election {
     quiet_until_us: Option<u64>,
     /// The latest term that the timers account for.
     term: u64,
+    /// The latest term in which this replica has refused its vote to a worse candidate.
+    contested_term: Option<u64>,
 }
 
 impl Election {
@@ -58,6 +62,12 @@ impl Election {
             *self = Election::new(term);
         }
         (self.heard_us, self.doubted_us, self.has_lost_leader) = (now_us, None, false);
+    }
+
+    /// Records that this replica has not voted for a candidate of `term` with an older log, or with
+    /// an equal log and a lower ID. That candidate would vote for this replica.
+    pub(super) fn on_worse_candidate(&mut self, term: u64) {
+        self.contested_term = Some(term);
     }
 
     /// Gives the leader of the group's parent time to continue in this group.
@@ -131,6 +141,14 @@ impl Election {
         if std::mem::replace(&mut self.term, consensus.term()) < self.term {
             // An election has begun, and its votes must be synced.
             self.campaign_us = Some(now_us + ELECTION_US + jitter % ELECTION_US);
+        }
+        let may_vote_soon = |it| it != id && !is_impaired(it) && !io.is_suspect(it);
+        if self.contested_term.take() == Some(self.term)
+            && is_fit
+            && !config.has_majority(may_vote_soon)
+        {
+            let soon_us = now_us + CONTESTED_US + jitter % CONTESTED_US;
+            self.campaign_us = self.campaign_us.map(|it| it.min(soon_us));
         }
         let campaign_us = *self.campaign_us.get_or_insert_with(|| {
             let lost = consensus.leader().map(Member::node);

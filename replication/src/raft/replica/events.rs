@@ -47,6 +47,8 @@ pub(crate) struct Replica {
     pub(super) generation_since_us: u64,
     /// The term in the last stored state, and the number of the write that stored it.
     pub(super) stored_term: (u64, u64),
+    /// The latest term whose leader was added to the engine's `new_leaders`.
+    announced_term: u64,
     pub(super) leadership: Option<Leadership>,
     pub(super) election: Election,
     pub(super) retention: Retention,
@@ -124,6 +126,7 @@ impl Replica {
         let replica = Replica {
             // The previous process may have written more than it synced.
             stored_term: (consensus.term(), writer.require_sync()),
+            announced_term: 0,
             election: Election::new(consensus.term()),
             state,
             consensus,
@@ -349,7 +352,12 @@ impl Replica {
         }
     }
 
-    pub(crate) fn receive_raft(&mut self, io: &Io<'_, '_>, writer: &Writer, message: RaftMessage) {
+    pub(crate) fn receive_raft(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &Writer,
+        message: RaftMessage,
+    ) {
         let (class, from, term) = (message.class(), message.sender(), message.term());
         if message.recipient() != self.consensus.id() || self.is_frozen || writer.error().is_some()
         {
@@ -378,7 +386,7 @@ impl Replica {
         }
         let RaftMessage { declines_leadership, is_disk_full, .. } = message;
         let status = FollowerStatus { at_us: io.now_us(), declines_leadership, is_disk_full };
-        let log_start = message.log_start();
+        let (log_start, last) = (message.log_start(), message.last());
         self.consensus.step(message, self.state.lacks_data);
         if term != self.consensus.term() {
             return;
@@ -387,6 +395,15 @@ impl Replica {
             (Class::Append | Class::Heartbeat, _) => {
                 self.election.on_leader_heard(io.now_us(), term);
                 self.missed_start = log_start.or(self.missed_start);
+                if std::mem::replace(&mut self.announced_term, term) != term {
+                    io.shared.new_leaders.insert(io.tablet, from.node());
+                }
+            }
+            (Class::Vote, None)
+                if !self.consensus.has_voted_for_other()
+                    && (last, from) < (self.consensus.last(), self.consensus.id()) =>
+            {
+                self.election.on_worse_candidate(term);
             }
             (Class::Progress, Some(leadership)) => {
                 leadership.on_response(from, status);
@@ -602,6 +619,7 @@ impl Replica {
         }
         if term.is_some() && self.leadership.is_none() {
             io.shared.counters.elections += 1;
+            io.shared.new_leaders.insert(io.tablet, io.cx.node);
             self.election = Election::new(self.consensus.term());
             self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
         }

@@ -323,24 +323,36 @@ impl Requests {
         }
     }
 
-    /// Fails the requests that are out of time, and returns the next attempts of others.
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>) -> Vec<LocalAttempt> {
+    /// Fails the requests that are out of time, and returns the next attempts of others. A request
+    /// whose tablet is in `new_leaders` moves to that leader, and its backoff starts again.
+    pub(crate) fn tick(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        new_leaders: &BTreeMap<TabletId, NodeId>,
+    ) -> Vec<LocalAttempt> {
         let (now_us, mut attempts, mut expired) = (cx.now.steady_us, Vec::new(), Vec::new());
         let is_due =
             |pending: &Pending| pending.attempt != Attempt::Local || now_us >= pending.deadline_us;
         for id in &self.pending.matching_ids(is_due) {
             let Some(pending) = self.pending.get_mut(id) else { continue };
+            let new_leader = new_leaders.get(&pending.tablet);
+            if new_leader.is_some() {
+                pending.timeout_count = 0;
+            }
             match pending.attempt {
                 _ if now_us >= pending.deadline_us => expired.push(*id),
-                Attempt::Paused { until_us } if now_us >= until_us => {
+                Attempt::Paused { until_us } if now_us >= until_us || new_leader.is_some() => {
                     attempts.extend(pending.try_locally(cx, *id));
                 }
                 Attempt::Relayed { resend_us } if now_us >= resend_us => {
                     pending.timeout_count += 1;
                     attempts.extend(pending.try_locally(cx, *id));
                 }
-                // Another leader is about to take over, so the backoff starts again.
-                Attempt::Forwarded { to, was_impaired: false, .. } if cx.is_impaired(to) => {
+                // Another leader has taken over, or is about to.
+                Attempt::Forwarded { to, was_impaired, .. }
+                    if new_leader.is_some_and(|it| *it != to)
+                        || !was_impaired && cx.is_impaired(to) =>
+                {
                     pending.timeout_count = 0;
                     attempts.extend(pending.try_locally(cx, *id));
                 }

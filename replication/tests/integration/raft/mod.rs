@@ -4,6 +4,7 @@ mod claims;
 mod corruption;
 mod distributed;
 mod driver;
+mod failover;
 pub(crate) mod fixture;
 mod history;
 mod invalid_input;
