@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Data that belongs to no replica counts once it has lasted this long. Until then, it may be a
-/// tablet that has moved away.
+/// tablet that has moved away. The window starts again when the node gains a replica.
 const OVERHEAD_WINDOW_US: u64 = 150_000_000;
 /// Limits are lifted only after this long without moves, and are examined at this interval.
 const REST_US: u64 = 30_000_000;
@@ -43,11 +43,21 @@ pub struct SpacePlan {
     pub reason: String,
 }
 
+/// One report of a node.
+#[derive(Debug)]
+struct Sample {
+    time_us: u64,
+    replica_count: usize,
+    /// The size of the replicas, and of all data.
+    held_bytes: f64,
+    used_bytes: f64,
+}
+
 /// Sets and lifts the limits on the replicas of nodes. Times are monotonic microseconds.
 #[derive(Debug, Default)]
 pub struct SpacePolicy {
-    /// The recent measurements of each node's data that belongs to no replica, oldest first.
-    overheads: BTreeMap<NodeId, VecDeque<(u64, f64)>>,
+    /// The recent reports of each node, which show its data that belongs to no replica.
+    samples: BTreeMap<NodeId, Vec<Sample>>,
     /// The recently gossiped sizes of the nodes' data, oldest first.
     usage: VecDeque<(u64, BTreeMap<NodeId, u64>)>,
     /// The share by which the cluster's data grows within [`HORIZON_US`], at its highest recent
@@ -152,15 +162,21 @@ impl SpacePolicy {
         let ratio = ratios.reduce(f64::min).unwrap_or(1.0).max(1.0);
         sizes.values_mut().flatten().for_each(|bytes| *bytes *= ratio);
 
-        self.overheads.retain(|node, _| cluster.node(*node).is_some());
+        self.samples.retain(|node, _| cluster.node(*node).is_some());
         let disks =
             reports.iter().filter(|(_, it)| it.disk_capacity_bytes > 0).map(|(node, it)| {
-                let held_bytes = ratio * held(it);
-                let samples = self.overheads.entry(*node).or_default();
-                samples.retain(|(time_us, _)| now_us < time_us + OVERHEAD_WINDOW_US);
-                samples.push_back((now_us, (it.disk_used_bytes as f64 - held_bytes).max(0.0)));
-                let overhead_bytes = samples.iter().map(|it| it.1).fold(f64::INFINITY, f64::min);
-                let capacity_bytes = it.disk_capacity_bytes as f64;
+                let (samples, replica_count) =
+                    (self.samples.entry(*node).or_default(), it.tablets.len());
+                samples.retain(|old| {
+                    now_us < old.time_us + OVERHEAD_WINDOW_US && old.replica_count >= replica_count
+                });
+                let (held_bytes, used_bytes) = (held(it), it.disk_used_bytes as f64);
+                samples.push(Sample { time_us: now_us, replica_count, held_bytes, used_bytes });
+                // What a lower ratio no longer attributes to the replicas becomes overhead at once.
+                let overheads = samples.iter().map(|it| it.used_bytes - ratio * it.held_bytes);
+                let overhead_bytes = overheads.fold(f64::INFINITY, f64::min).max(0.0);
+                let (held_bytes, capacity_bytes) =
+                    (ratio * held_bytes, it.disk_capacity_bytes as f64);
                 (*node, Disk { capacity_bytes, held_bytes, overhead_bytes })
             });
         Model { cluster, disks: disks.into_map(), sizes }

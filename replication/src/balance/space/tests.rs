@@ -181,6 +181,38 @@ fn data_outside_of_replicas_counts_only_if_it_lasts() {
 }
 
 #[test]
+fn data_that_arrives_with_new_replicas_counts_at_once() {
+    let mut fixture = Fixture::new("aaa", &[9000, 9000, 9000, 1000], vec![10; 64]);
+    add_node(&mut fixture.cluster, 'a');
+    fixture.pass(10);
+    assert_eq!((fixture.used_mib()[3], fixture.plan_count), (480, 0));
+    fixture.garbage_mib = 300;
+    fixture.pass(10);
+    assert_eq!((fixture.used_mib()[3], fixture.plan_count), (500, 1));
+    fixture.pass(600);
+    assert_eq!(fixture.plan_count, 1);
+}
+
+#[test]
+fn logs_keep_counting_when_another_node_has_none() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 1000], vec![0; 64]);
+    // Each step has its time, the size of the tablets, and the logs of each node.
+    let steps = [(0, 2, [500; 4]), (10, 6, [0, 500, 500, 500])];
+    let reasons = steps.map(|(time_s, tablet_mib, logs_mib)| {
+        fixture.tablets_mib.fill(tablet_mib);
+        let reports = fixture.cluster.nodes().zip(logs_mib).map(|(node, log_mib)| {
+            let mut report = fixture.report(node.id);
+            report.disk_used_bytes += log_mib * MIB;
+            (node.id, report)
+        });
+        let plan = fixture.policy.plan(time_s * 1_000_000, &fixture.cluster, &reports.collect());
+        plan.map(|it| it.reason)
+    });
+    let reason = "node 4 gives up replicas: they will fill 50% of its space instead of 79%";
+    assert_eq!(reasons, [None, Some(reason.to_owned())]);
+}
+
+#[test]
 fn limit_outlasts_a_split_and_yields_to_the_replication_factor() {
     let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 200], vec![20; 32]);
     fixture.pass(10);
