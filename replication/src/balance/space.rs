@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Data that belongs to no replica counts once it has lasted this long. Until then, it may be a
-/// tablet that has moved away. The window starts again when the node gains a replica.
+/// tablet that has moved away. The data that a node has when it gains a replica counts at once.
 const OVERHEAD_WINDOW_US: u64 = 150_000_000;
 /// Limits are lifted only after this long without moves, and are examined at this interval.
 const REST_US: u64 = 30_000_000;
@@ -172,7 +172,7 @@ impl SpacePolicy {
                 });
                 let (held_bytes, used_bytes) = (held(it), it.disk_used_bytes as f64);
                 samples.push(Sample { time_us: now_us, replica_count, held_bytes, used_bytes });
-                // What a lower ratio no longer attributes to the replicas becomes overhead at once.
+                // Old samples use the current ratio, so a lower ratio raises the overhead at once.
                 let overheads = samples.iter().map(|it| it.used_bytes - ratio * it.held_bytes);
                 let overhead_bytes = overheads.fold(f64::INFINITY, f64::min).max(0.0);
                 let (held_bytes, capacity_bytes) =

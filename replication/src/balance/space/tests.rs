@@ -181,6 +181,15 @@ fn data_outside_of_replicas_counts_only_if_it_lasts() {
 }
 
 #[test]
+fn replicas_that_have_left_cause_no_further_moves_before_they_are_deleted() {
+    let mut fixture = Fixture::new("aaaa", &[9000, 9000, 9000, 600], vec![10; 64]);
+    fixture.pass(10);
+    fixture.garbage_mib = 480 - fixture.used_mib()[3];
+    fixture.pass(120);
+    assert_eq!((fixture.garbage_mib, fixture.plan_count), (180, 1));
+}
+
+#[test]
 fn data_that_arrives_with_new_replicas_counts_at_once() {
     let mut fixture = Fixture::new("aaa", &[9000, 9000, 9000, 1000], vec![10; 64]);
     add_node(&mut fixture.cluster, 'a');
