@@ -28,16 +28,22 @@ fn path(name: &str) -> String {
     format!("{RUN_DIRECTORY}/{name}")
 }
 
+/// Returns a P-256 key. Every poll of the status takes a handshake with each node, and with P-384,
+/// the default, those would use a sixth of the CPU time.
+fn generate_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 /// Writes the certificates and the token file, and makes all nodes and clients use them.
 pub(crate) fn enable() -> Result<()> {
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+    let (mut params, key) = (CertificateParams::default(), generate_key()?);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "authority");
     let authority = params.self_signed(&key)?;
     fs::write(path("ca.crt"), authority.pem())?;
     let issuer = Issuer::new(params, key);
     let issue = |name: &str, hosts: Vec<String>| -> Result<_> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = CertificateParams::new(hosts)?.signed_by(&key, &issuer)?;
         fs::write(path(&format!("{name}.crt")), certificate.pem())?;
         fs::write(path(&format!("{name}.key")), key.serialize_pem())?;
