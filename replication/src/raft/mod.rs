@@ -145,7 +145,7 @@ impl Raft {
         (mut range, call, is_first): LocalAttempt,
     ) {
         while let Some(Some(group)) = self.groups.get(range.0 as usize) {
-            match group.may_be_unborn().then(|| cx.keyspace().ranges().parent(range)).flatten() {
+            match group.defers_to_parent().then(|| cx.keyspace().ranges().parent(range)).flatten() {
                 Some(parent) => range = parent,
                 None => {
                     return self.notify(cx, range, |group, io| group.submit(io, call, is_first));
@@ -227,7 +227,8 @@ impl Raft {
     /// Delivers the messages and replies of local replicas. Every step ends with this.
     #[inline(always)]
     fn finish_step(&mut self, cx: &mut EngineContext<'_>) {
-        if !self.shared.replies.is_empty() || !self.shared.commit_messages.is_empty() {
+        let Shared { replies, commit_messages, passed_calls, .. } = &self.shared;
+        if !replies.is_empty() || !commit_messages.is_empty() || !passed_calls.is_empty() {
             self.deliver_replies(cx);
         }
         if self.requests.len() > 0 && !std::mem::replace(&mut self.has_request_timer, true) {
@@ -238,6 +239,10 @@ impl Raft {
     fn deliver_replies(&mut self, cx: &mut EngineContext<'_>) {
         while let Some((range, message)) = self.shared.commit_messages.pop_front() {
             self.notify(cx, range, |group, io| group.receive_commit(io, message));
+        }
+        // As messages, they follow the report of the split.
+        while let Some((range, call)) = self.shared.passed_calls.pop_front() {
+            self.requests.relay(cx, range, call);
         }
         while let Some((id, reply)) = self.shared.replies.pop_front() {
             self.requests.on_reply(cx, cx.node, id, reply);
@@ -255,7 +260,6 @@ impl Raft {
 
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
         cx.wake_after(until_next_us(cx, TICK_US), TICK_TOKEN);
-        self.shared.ending_count = 0;
         if let Some(probe) = self.shared.disk.start_probe(cx.now.steady_us) {
             let io =
                 &mut Io { cx, shared: &mut self.shared, range: RangeId(0), tablet: TabletId(0) };

@@ -15,6 +15,7 @@ use super::leader::{answer_for_ended, answer_for_newborn};
 use super::replica::Replica;
 use super::requests::reads;
 use super::split::ancestor::{Ancestor, Succession};
+use super::split::held::HeldCalls;
 use super::state::commit::CommitMessage;
 use super::state::layout::{self, ReplicaState, StoredGroup};
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -74,6 +75,7 @@ pub(super) struct Group {
     /// Its first load has finished.
     pub(super) was_loaded: bool,
     birth_report: BirthReport,
+    held: HeldCalls,
 }
 
 /// Returns the spans of the group's future descendants, and for the last group also all that follow
@@ -101,6 +103,7 @@ impl Group {
             is_active: false,
             was_loaded: false,
             birth_report: BirthReport::Missing,
+            held: HeldCalls::default(),
         }
     }
 
@@ -125,8 +128,20 @@ impl Group {
 
     /// Returns whether the parent may still have the group's keys on this node.
     #[inline]
-    pub(super) fn may_be_unborn(&self) -> bool {
+    fn may_be_unborn(&self) -> bool {
         !self.is_loaded() || self.is_unborn()
+    }
+
+    /// Returns whether the group loads its state to continue as the leader of its parent.
+    fn is_about_to_lead(&self) -> bool {
+        let BirthReport::Received { birth, .. } = self.birth_report else { return false };
+        birth.is_some_and(|birth| birth.leader.is_some())
+    }
+
+    /// Returns whether the group's calls go to its parent.
+    #[inline]
+    pub(super) fn defers_to_parent(&self) -> bool {
+        self.may_be_unborn() && !self.is_about_to_lead()
     }
 
     /// Returns whether the cluster state has a split that this node has yet to make.
@@ -226,6 +241,7 @@ impl Group {
             _ => {}
         }
         self.birth_report = BirthReport::Followed;
+        self.held.take().into_iter().for_each(|call| self.submit(io, call, false));
     }
 
     /// Replaces the group with its children.
@@ -233,17 +249,19 @@ impl Group {
     fn split(&mut self, io: &mut Io<'_, '_>) {
         let leader = self.replica().filter(|replica| replica.is_leader());
         let followers = leader.map(|leader| leader.state().config.clone()).unwrap_or_default();
-        let succession = match std::mem::take(&mut self.role) {
+        let without_replica = |child| (Succession::without_replica(child), Vec::new());
+        let (succession, calls) = match std::mem::take(&mut self.role) {
             Role::Replica(replica) => replica.split(io, &mut self.writer),
-            Role::Absent(retired) => Succession::without_replica(
-                retired.map_or(StoredGroup::Vacant, StoredGroup::Retired),
-            ),
-            _ => Succession::without_replica(StoredGroup::Unloadable),
+            Role::Absent(retired) => {
+                without_replica(retired.map_or(StoredGroup::Vacant, StoredGroup::Retired))
+            }
+            _ => without_replica(StoredGroup::Unloadable),
         };
         self.writer.drop_held();
         let ancestor = Ancestor::create(io, &mut self.writer, succession);
         ancestor.broadcast_end(io, &followers);
         (self.role, self.survey) = (Role::Ended(Box::new(ancestor)), None);
+        calls.into_iter().for_each(|call| self.submit(io, call, false));
     }
 
     fn split_if_stuck(&mut self, io: &mut Io<'_, '_>) {
@@ -325,7 +343,8 @@ impl Group {
     fn retire(&mut self, io: &mut Io<'_, '_>, since: Epoch) {
         if let Role::Replica(replica) = std::mem::replace(&mut self.role, Role::Absent(Some(since)))
         {
-            replica.close(io);
+            let calls = replica.close(io);
+            io.decline_all(calls);
         }
         self.writer.drop_held();
         self.erase(io, Some(since));
@@ -343,15 +362,16 @@ impl Group {
     }
 
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, call: Call, prefers_leader: bool) {
-        match &mut self.role {
-            Role::Replica(replica) => replica.submit(io, &self.writer, call, prefers_leader),
+        let is_held = match &mut self.role {
+            Role::Replica(it) => return it.submit(io, &self.writer, call, prefers_leader),
             Role::Ended(ancestor) => {
-                // An unborn child has passed it on, perhaps because the report was lost.
+                // An unborn child may have passed it on because the report was lost.
                 ancestor.repeat_birth();
-                io.decline(call.caller);
+                ancestor.has_led()
             }
-            _ => io.decline(call.caller),
-        }
+            _ => self.is_about_to_lead(),
+        };
+        if is_held { self.held.push(io, call) } else { io.decline(call.caller) }
     }
 
     #[inline]
@@ -477,6 +497,7 @@ impl Group {
             self.writer.omit_deleted();
         }
         self.writer.tick(io);
+        self.held.decline_if_late(io);
         let recency = self.replica().map(Replica::recency).unwrap_or_default();
         self.survey.iter_mut().for_each(|survey| survey.tick(io, recency));
         let is_busy = match &mut self.role {
@@ -495,7 +516,7 @@ impl Group {
             }
             _ => false,
         };
-        is_busy || self.survey.is_some() || !self.writer.is_idle()
+        is_busy || self.survey.is_some() || !self.writer.is_idle() || !self.held.is_empty()
     }
 
     /// Does all work that the last event has made possible. It must follow every other call.
@@ -514,8 +535,10 @@ impl Group {
                 }
                 return true;
             }
-        } else if let Role::Ended(ancestor) = &mut self.role {
-            ancestor.step(io, &self.writer);
+        } else if let Role::Ended(ancestor) = &mut self.role
+            && ancestor.step(io, &self.writer)
+        {
+            self.held.pass_on(io);
         }
         self.writer.start(io);
         false

@@ -4,6 +4,7 @@ use super::confirmation::OpenRound;
 use super::full_disk::Disk;
 use super::lineage::{self, Stage};
 use super::message::{self, Message, Reply, SnapshotPage};
+use super::pace::Pace;
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, NodeId, RangeId, TabletId};
@@ -198,12 +199,13 @@ pub(crate) struct Shared {
     pub(crate) new_leaders: BTreeMap<TabletId, NodeId>,
     /// Messages between the groups of this engine.
     pub(crate) commit_messages: VecDeque<(RangeId, CommitMessage)>,
+    /// Calls from ended groups to their descendants.
+    pub(crate) passed_calls: VecDeque<(RangeId, Call)>,
     /// The groups that have a request for a page of a snapshot in flight, or are about to.
     pub(crate) copying: BTreeSet<RangeId>,
     /// The groups that have ended, although the cluster state does not show that yet.
     pub(crate) ended: BTreeSet<Address>,
-    /// The number of groups that have started to end in this tick.
-    pub(crate) ending_count: u32,
+    pub(crate) ending_pace: Pace,
     pub(crate) counters: Counters,
     pub(crate) disk: Disk,
 }
@@ -404,6 +406,10 @@ impl<'b> Io<'_, 'b> {
     /// Returns a request that has had no effect here, for a retry elsewhere or later.
     pub(crate) fn decline(&mut self, caller: Caller) {
         self.reply(caller, Reply::Retry { leader: None, was_proposed: false, is_disk_full: false });
+    }
+
+    pub(crate) fn decline_all(&mut self, calls: Vec<Call>) {
+        calls.into_iter().for_each(|call| self.decline(call.caller));
     }
 
     /// Like [`Io::decline`], for a request that may still take effect.

@@ -7,6 +7,7 @@
 //! | `writer` | writes to the store, and holds messages until the writes are durable |
 //! | `confirmation` | confirms the leaders of many groups with one message to each peer |
 //! | `full_disk` | keeps groups working on the reserve of a full disk |
+//! | `pace` | spaces the splits of the groups |
 //! | `lineage` | relates the range of a group to the current tablets |
 
 pub(super) mod confirmation;
@@ -14,6 +15,7 @@ mod context;
 pub(super) mod full_disk;
 pub(super) mod lineage;
 pub(super) mod message;
+mod pace;
 pub(super) mod writer;
 
 pub use context::RaftLimits;

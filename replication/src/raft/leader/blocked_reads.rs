@@ -151,8 +151,7 @@ impl BlockedReads {
         self.waiting.retain(|(read, _)| now_us < read.call.deadline_us);
     }
 
-    /// Returns all calls to their callers, because the leadership has ended.
-    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
-        self.waiting.iter().for_each(|(read, _)| io.decline(read.call.caller));
+    pub(super) fn into_calls(self) -> impl Iterator<Item = Call> {
+        self.waiting.into_iter().map(|(read, _)| read.call)
     }
 }

@@ -224,6 +224,9 @@ impl Leadership {
         else {
             return false;
         };
+        if ending.start_drain(io) {
+            transactions.set_draining(io, &mut self.proposer, true);
+        }
         if !ending.is_draining() {
             return false;
         }
@@ -231,7 +234,7 @@ impl Leadership {
         let is_drained = transactions.is_idle() && !self.proposer.has_tasks()
             || planted(Bug::SplitEndsBeforeResolve);
         let epoch = ending.advance(io, (consensus, config), is_drained);
-        if !ending.is_draining() {
+        if epoch.is_none() && !ending.is_draining() {
             transactions.set_draining(io, &mut self.proposer, false);
         }
         epoch.inspect(|epoch| self.proposer.end(io, consensus, upkeep, *epoch)).is_some()
@@ -389,11 +392,8 @@ impl Leadership {
                 serving.transactions.tick(io, &mut self.proposer);
             }
             if let Some(epoch) = io.split_epoch().filter(|_| io.stage() == Stage::Pending) {
-                let Serving { transactions, ending, .. } = &mut **serving;
-                let ending = ending.get_or_insert_with(|| Box::new(Ending::new(epoch, now_us)));
-                ending.tick(io, (consensus, replica.config), |io| {
-                    transactions.set_draining(io, &mut self.proposer, true);
-                });
+                let create = || Box::new(Ending::new(epoch, now_us));
+                serving.ending.get_or_insert_with(create).tick(io, (consensus, replica.config));
             }
             if is_idle_check {
                 serving.upkeep.schedule(self.steward.lacks_room(
@@ -446,16 +446,18 @@ impl Leadership {
             || !self.reads.is_idle()
     }
 
-    /// Returns all calls to their callers.
-    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
-        self.proposer.abandon(io);
-        self.reads.abandon(io);
-        self.blocked.abandon(io);
-        self.early.iter().for_each(|call| io.decline(call.caller));
+    /// Ends the leadership. The result has the calls that were only queued, and the others return
+    /// to their callers.
+    #[must_use]
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) -> Vec<Call> {
+        let mut calls = self.proposer.abandon(io);
+        calls.extend(self.reads.into_calls().chain(self.blocked.into_calls()).chain(self.early));
         if let Some(serving) = self.serving {
             serving.transactions.abandon(io);
             serving.upkeep.abandon(io);
+            serving.ending.into_iter().for_each(|ending| ending.finish(io));
         }
+        calls
     }
 }
 

@@ -537,14 +537,12 @@ impl Proposer {
         proposal.expires_ms
     }
 
-    /// Returns all calls to their callers, because the leadership has ended.
-    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
-        for work in &self.queue {
-            if let Work::Call(call) = work {
-                io.decline(call.caller);
-            }
-        }
+    /// Returns the proposed calls to their callers, because the leadership has ended. The result
+    /// has the other calls.
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) -> Vec<Call> {
         let proposed = self.results.values().flat_map(|(_, calls)| calls);
         proposed.for_each(|call| io.return_proposed(call.caller));
+        let into_call = |work| if let Work::Call(call) = work { Some(call) } else { None };
+        self.queue.into_iter().filter_map(into_call).collect()
     }
 }

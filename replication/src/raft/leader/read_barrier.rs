@@ -160,10 +160,9 @@ impl ReadBarrier {
         }
     }
 
-    /// Returns all calls to their callers, because the leadership has ended.
-    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+    pub(super) fn into_calls(self) -> impl Iterator<Item = Call> {
         let confirming = self.confirming.into_iter().flat_map(|round| round.calls);
         let confirmed = self.confirmed.into_iter().map(|(_, call)| call);
-        confirming.chain(confirmed).chain(self.waiting).for_each(|call| io.decline(call.caller));
+        confirming.chain(confirmed).chain(self.waiting)
     }
 }

@@ -6,6 +6,7 @@ use crate::cluster::{GROUP, Phase};
 use crate::raft::consensus::Consensus;
 use crate::raft::consensus::config::{Config, Member};
 use crate::raft::io::Io;
+use crate::raft::io::lineage::Stage;
 use crate::raft::state::layout::encode_state;
 use std::collections::BTreeMap;
 
@@ -157,6 +158,10 @@ impl Steward {
         let is_fit = is_intact && !io.is_impaired();
         let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
         let replicas = io.placement().members();
+        // A group that is about to end would make its writes wait twice in a row.
+        if is_fit && io.stage() == Stage::Pending && replicas.read.contains(&id.node()) {
+            return false;
+        }
         let preferred =
             replicas.read.iter().filter_map(voter_on).chain(config.voters.iter().copied());
         let mut candidates = preferred

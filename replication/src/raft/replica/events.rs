@@ -615,14 +615,19 @@ impl Replica {
         }
         let term = self.consensus.is_leader().then(|| self.consensus.term());
         if let Some(ended) = self.leadership.take_if(|it| Some(it.term) != term) {
-            ended.abandon(io);
+            let calls = ended.abandon(io);
+            io.decline_all(calls);
         }
         if term.is_some() && self.leadership.is_none() {
             io.shared.counters.elections += 1;
-            io.shared.new_leaders.insert(io.tablet, io.cx.node);
             self.election = Election::new(self.consensus.term());
-            self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
+            self.start_leading(io);
         }
+    }
+
+    pub(super) fn start_leading(&mut self, io: &mut Io<'_, '_>) {
+        io.shared.new_leaders.insert(io.tablet, io.cx.node);
+        self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
     }
 
     #[inline]
@@ -682,13 +687,14 @@ impl Replica {
             || self.snapshot_start().is_some()
     }
 
-    /// Returns all calls to their callers, because the replica is about to be deleted.
-    pub(crate) fn close(mut self, io: &mut Io<'_, '_>) {
+    /// Prepares the replica's deletion. The result has the calls that were only queued, and the
+    /// others return to their callers.
+    #[must_use]
+    pub(crate) fn close(mut self, io: &mut Io<'_, '_>) -> Vec<Call> {
         self.end_download(io);
         self.watchers.abandon(io);
-        self.deferred_reads.into_iter().for_each(|call| io.decline(call.caller));
-        if let Some(leadership) = self.leadership {
-            leadership.abandon(io);
-        }
+        let mut calls = self.deferred_reads;
+        calls.extend(self.leadership.into_iter().flat_map(|leadership| leadership.abandon(io)));
+        calls
     }
 }

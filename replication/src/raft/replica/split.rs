@@ -5,10 +5,9 @@ use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::raft::consensus::Position;
 use crate::raft::consensus::config::Config;
-use crate::raft::io::Io;
 use crate::raft::io::message::{Birth, Message, Tail};
 use crate::raft::io::writer::Writer;
-use crate::raft::leader::Leadership;
+use crate::raft::io::{Call, Io};
 use crate::raft::split::ancestor::Succession;
 use crate::raft::split::layer_copy;
 use crate::raft::split::layers::{self, Page};
@@ -54,10 +53,14 @@ impl Replica {
         }
     }
 
-    /// Closes the replica, and returns the state of its children. Unless it has reached the
-    /// committed end, they need snapshots.
+    /// Closes the replica, and returns the state of its children and its queued calls. Unless it
+    /// has reached the committed end, the children need snapshots.
     #[cold]
-    pub(crate) fn split(mut self, io: &mut Io<'_, '_>, writer: &mut Writer) -> Succession {
+    pub(crate) fn split(
+        mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+    ) -> (Succession, Vec<Call>) {
         self.apply_rest(io, writer);
         let (last, version, term) =
             (self.applied.position, self.applied.version, self.consensus.term());
@@ -98,8 +101,7 @@ impl Replica {
         };
         // A watcher that moved to a child would wait again, beyond its deadline.
         self.watchers.release(io, u64::MAX);
-        self.close(io);
-        succession
+        (succession, self.close(io))
     }
 
     /// Applies the entries that may not be committed, because a recovery would commit them.
@@ -150,7 +152,7 @@ impl Replica {
         let may_lead = !self.is_frozen && self.leadership.is_none();
         let leader = birth.and_then(|it| it.leader).filter(|_| may_lead);
         if leader.is_some_and(|(term, end)| self.consensus.continue_leading(term, end)) {
-            self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
+            self.start_leading(io);
         } else if self.consensus.leader().is_none() {
             self.election.expect_leader(io.now_us());
             // The leader's first append may have arrived before this replica existed.

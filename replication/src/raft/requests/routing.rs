@@ -31,7 +31,7 @@ const PAUSE_TICKS_MAX: u32 = 5;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Attempt {
     Local,
-    /// Like `Local`, on another shard. The message or its reply can be lost.
+    /// Like `Local`, through a message to a shard. The message or its reply can be lost.
     Relayed {
         resend_us: u64,
     },
@@ -380,7 +380,7 @@ impl Requests {
         }
     }
 
-    /// Passes a call of any node to a group on another shard.
+    /// Passes a call of any node to a group, as a message to its shard.
     pub(crate) fn relay(&mut self, cx: &mut EngineContext<'_>, range: RangeId, call: Call) {
         let Call { caller: Caller { node, id }, request, deadline_us, .. } = call;
         if let Some(pending) =

@@ -112,16 +112,23 @@ impl Ancestor {
         self.is_corrupt = true;
     }
 
+    /// Returns whether this node leads the children from their start.
+    pub(crate) fn has_led(&self) -> bool {
+        self.birth.is_some_and(|birth| birth.leader.is_some())
+    }
+
     pub(crate) fn repeat_birth(&mut self) {
         self.is_birth_due = true;
     }
 
-    /// Notifies the children if that is due.
+    /// Notifies the children if that is due, and returns whether it was.
     #[cold]
-    pub(crate) fn step(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
-        if !writer.is_busy() && std::mem::take(&mut self.is_birth_due) {
+    pub(crate) fn step(&mut self, io: &mut Io<'_, '_>, writer: &Writer) -> bool {
+        let is_due = !writer.is_busy() && std::mem::take(&mut self.is_birth_due);
+        if is_due {
             io.children().for_each(|child| io.send_locally(child, &Message::Born(self.birth)));
         }
+        is_due
     }
 
     /// Reports the end of the group to a replica that has not reached it.

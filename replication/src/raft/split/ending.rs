@@ -7,8 +7,6 @@ use crate::raft::io::Io;
 use crate::raft::io::message::Message;
 use std::collections::BTreeSet;
 
-/// The number of groups of one engine that start to end in one tick.
-const START_COUNT_MAX: u32 = 8;
 /// How long a leader waits for a minority that is alive but not ready. It may then need snapshots.
 const STRAGGLER_US_MAX: u64 = 3_000_000;
 /// How long the first drain may block new transactions across tablets. Each further one takes twice
@@ -18,6 +16,16 @@ const DRAIN_US_MAX: u64 = 4_000_000;
 /// The pause after a drain that has timed out is this many times as long as the drain.
 const PAUSE_FACTOR: u64 = 10;
 
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Phase {
+    Waiting,
+    /// The drain starts when this phase ends.
+    Scheduled,
+    Draining,
+    /// The leader has proposed the end at this time.
+    Proposed(u64),
+}
+
 #[derive(Debug)]
 pub(crate) struct Ending {
     /// The epoch of the split.
@@ -26,8 +34,8 @@ pub(crate) struct Ending {
     /// The voters that have stored that epoch, and have complete data.
     ready: BTreeSet<NodeId>,
     drain_us: u64,
-    is_draining: bool,
-    /// The end of the current drain or pause.
+    phase: Phase,
+    /// The end of the phase. A wait can take longer.
     until_us: u64,
 }
 
@@ -45,27 +53,29 @@ impl Ending {
             started_us: now_us,
             ready: BTreeSet::new(),
             drain_us: DRAIN_US_MIN,
-            is_draining: false,
+            phase: Phase::Waiting,
             until_us: 0,
         }
     }
 
-    /// Returns whether new transactions across tablets are declined.
+    /// Returns whether the group waits for its transactions across tablets.
     pub(crate) fn is_draining(&self) -> bool {
-        self.is_draining
+        self.phase == Phase::Draining
+    }
+
+    /// Adjusts the pace of the other groups, because this leadership has ended.
+    pub(crate) fn finish(&self, io: &mut Io<'_, '_>) {
+        if let Phase::Proposed(since_us) = self.phase {
+            io.shared.ending_pace.record(io.now_us() - since_us);
+        }
     }
 
     pub(crate) fn on_ready(&mut self, node: NodeId) {
         self.ready.insert(node);
     }
 
-    /// Asks the voters whether they are ready, and starts a drain once they are.
-    pub(crate) fn tick(
-        &mut self,
-        io: &mut Io<'_, '_>,
-        (consensus, config): (&Consensus, &Config),
-        start_drain: impl FnOnce(&mut Io<'_, '_>),
-    ) {
+    /// Asks the voters whether they are ready, and schedules a drain once they are.
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>, (consensus, config): (&Consensus, &Config)) {
         self.ready.extend(io.has_saved_split().then_some(io.cx.node));
         let (now_us, is_ready) = (io.now_us(), |it: Member| self.ready.contains(&it.node()));
         let mut has_straggler = false;
@@ -73,19 +83,27 @@ impl Ending {
             has_straggler |= !io.is_suspect(voter);
             io.send(voter.node(), &Message::SplitQuery);
         }
-        if !self.is_draining
+        if self.phase == Phase::Waiting
             && now_us >= self.until_us
             && config.has_majority(is_ready)
             && (!has_straggler || now_us >= self.started_us + STRAGGLER_US_MAX)
             && is_settled(io, consensus, config)
             && consensus.accepts_proposals()
-            && io.shared.ending_count < START_COUNT_MAX
+            && let Some(start_us) = io.shared.ending_pace.reserve(now_us)
         {
-            io.shared.ending_count += 1;
-            (self.is_draining, self.until_us) = (true, now_us + self.drain_us);
-            start_drain(io);
+            (self.phase, self.until_us) = (Phase::Scheduled, start_us);
+            io.wake_after(start_us - now_us);
+        }
+    }
+
+    /// Starts a scheduled drain if it is due, and returns whether it was.
+    pub(crate) fn start_drain(&mut self, io: &mut Io<'_, '_>) -> bool {
+        let is_due = self.phase == Phase::Scheduled && io.now_us() >= self.until_us;
+        if is_due {
+            (self.phase, self.until_us) = (Phase::Draining, io.now_us() + self.drain_us);
             io.wake_after(self.drain_us);
         }
+        is_due
     }
 
     /// Continues a drain, which may time out. Returns the epoch of the split if the caller must
@@ -97,10 +115,12 @@ impl Ending {
         is_drained: bool,
     ) -> Option<Epoch> {
         if is_drained && is_settled(io, consensus, config) {
+            self.phase = Phase::Proposed(io.now_us());
             return Some(self.epoch);
         }
         if io.now_us() >= self.until_us {
-            (self.is_draining, self.until_us) = (false, io.now_us() + PAUSE_FACTOR * self.drain_us);
+            (self.phase, self.until_us) =
+                (Phase::Waiting, io.now_us() + PAUSE_FACTOR * self.drain_us);
             self.drain_us = (2 * self.drain_us).min(DRAIN_US_MAX);
         }
         None

@@ -3,7 +3,7 @@
 use super::setup::{assert_all, assert_converges, drain, keyspace, put_all, split, spread};
 use crate::common::{TestCluster, page, read};
 use crate::raft::distributed::{assert_committed, increments};
-use crate::raft::fixture::{Fixture, SECOND_US, increment_step, steps};
+use crate::raft::fixture::{Fixture, SECOND_US, increment_step, put_step, steps};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
 use treering_replication::node::builtin_engine;
@@ -35,6 +35,77 @@ fn split_under_load_needs_no_snapshot_no_election_and_no_long_pause() {
     assert_eq!([it.gauge("raft snapshots"), it.gauge("raft elections")], [0, election_count]);
     assert_converges(&mut it, keys.len());
     assert_eq!(it.gauge("raft splits"), 3 * (4 + 8 + 16));
+}
+
+/// Runs `check` with the leader after each number of messages of a split, while it holds the rest.
+fn after_any_message(check: impl Fn(&mut Fixture, u64, usize)) {
+    for count in 0.. {
+        let mut it = Fixture::extended(3, 3, 1);
+        let leader = it.replicas()[0];
+        put_all(&mut it, leader, &spread::<2>(), "leaf");
+        it.hold_messages();
+        it.mini.split(it.keyspace, 2);
+        (0..count).for_each(|_| it.deliver_next());
+        if !keyspace(&it).is_splitting() {
+            return assert!(count > 10);
+        }
+        check(&mut it, leader, count);
+    }
+}
+
+#[test]
+fn requests_at_the_leader_wait_for_no_timer_during_a_split() {
+    after_any_message(|it, leader, count| {
+        let writes = spread::<2>().map(|key| steps([put_step(&key, "bud")]));
+        let ids = writes.map(|write| it.mini.submit(leader, it.keyspace, write));
+        while !it.mini.held.is_empty() {
+            it.deliver_next();
+        }
+        for id in ids {
+            let response = it.mini.take_response(id);
+            assert_committed(response.unwrap_or_else(|| panic!("after {count} messages")));
+        }
+    });
+}
+
+#[test]
+fn requests_leave_a_leader_whose_store_hangs_during_a_split() {
+    after_any_message(|it, leader, _| {
+        let [key, _] = spread::<2>();
+        let id = it.mini.submit(leader, it.keyspace, steps([put_step(&key, "bud")]));
+        it.mini.stuck.insert(NodeId(leader), |_| true);
+        it.set_impaired(leader, true);
+        it.heal();
+        assert_committed(it.mini.wait(id));
+    });
+}
+
+/// Returns the times between the splits of the groups that one node leads.
+fn split_intervals_ms(hop_ms: u64) -> Vec<u64> {
+    let (mut it, mut times_ms) = (Fixture::extended(3, 3, 32), Vec::new());
+    it.settle();
+    let parent_count = it.gauge_on(1, "raft leaders");
+    it.hold_messages();
+    it.mini.split(it.keyspace, 64);
+    while (times_ms.len() as u64) < parent_count {
+        it.mini.advance_time(1000 * hop_ms);
+        for (from, to, message) in std::mem::take(&mut it.mini.held) {
+            it.mini.deliver(from, to, message);
+        }
+        let count = it.gauge_on(1, "raft leaders") - parent_count;
+        times_ms.resize(count as usize, it.mini.now_us / 1000);
+    }
+    times_ms.windows(2).map(|pair| pair[1] - pair[0]).collect()
+}
+
+#[test]
+fn groups_split_one_at_a_time_and_more_slowly_if_their_replicas_are_slow() {
+    // The first 8 groups start before any latency is known.
+    for (hop_ms, expected_ms) in [(1, 10..20), (5, 50..110), (30, 150..240)] {
+        let intervals_ms = split_intervals_ms(hop_ms);
+        assert!(intervals_ms.len() > 8);
+        assert!(intervals_ms[7..].iter().all(|it| expected_ms.contains(it)), "{intervals_ms:?}");
+    }
 }
 
 #[test]

@@ -1,0 +1,36 @@
+//! Spaces the splits of one engine's groups, so that they leave time for requests.
+//!
+//! A split takes several round trips, during which its tablet's writes wait. If splits saturate a
+//! thread of any replica, each of those takes much longer. The pace therefore follows the latency.
+
+/// The interval between splits is this many times the latency of their last entries.
+const LATENCY_FACTOR: u64 = 10;
+const INTERVAL_US_MIN: u64 = 12_500;
+/// The limit keeps distant replicas and slow disks from stalling a split.
+const INTERVAL_US_MAX: u64 = 200_000;
+/// How far ahead a group may reserve its start: until its next tick.
+const HORIZON_US: u64 = 100_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Pace {
+    last_start_us: u64,
+    /// A moving average.
+    interval_us: u64,
+}
+
+impl Pace {
+    /// Returns the time at which the caller may start, or `None` if it must ask again later.
+    pub(crate) fn reserve(&mut self, now_us: u64) -> Option<u64> {
+        let start_us = now_us.max(self.last_start_us + self.interval_us.max(INTERVAL_US_MIN));
+        (start_us < now_us + HORIZON_US).then(|| {
+            self.last_start_us = start_us;
+            start_us
+        })
+    }
+
+    /// Records the time from the proposal of a group's last entry to its split.
+    pub(crate) fn record(&mut self, latency_us: u64) {
+        let interval_us = (LATENCY_FACTOR * latency_us).min(INTERVAL_US_MAX);
+        self.interval_us = self.interval_us.midpoint(interval_us);
+    }
+}
