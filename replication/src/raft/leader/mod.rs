@@ -416,7 +416,9 @@ impl Leadership {
         self.steward.note_commit(consensus.committed());
         let is_moving = self.change_members(io, consensus, replica);
         let is_intact = replica.is_intact && self.proposer.retry_us().is_none();
-        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, is_intact);
+        let ending = self.serving.as_ref().and_then(|serving| serving.ending.as_ref());
+        let state = (is_intact, ending.is_some_and(|ending| ending.is_imminent(now_us)));
+        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, state);
         let (last, committed) = (consensus.last_index(), consensus.committed());
         let has_lagging_follower = consensus
             .followers()
@@ -446,7 +448,7 @@ impl Leadership {
             || !self.reads.is_idle()
     }
 
-    /// Ends the leadership. The result has the calls that were only queued, and the others return
+    /// Ends the leadership. The result has the queued reads and writes, and the other calls return
     /// to their callers.
     #[must_use]
     pub(super) fn abandon(self, io: &mut Io<'_, '_>) -> Vec<Call> {

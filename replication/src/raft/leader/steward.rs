@@ -6,7 +6,6 @@ use crate::cluster::{GROUP, Phase};
 use crate::raft::consensus::Consensus;
 use crate::raft::consensus::config::{Config, Member};
 use crate::raft::io::Io;
-use crate::raft::io::lineage::Stage;
 use crate::raft::state::layout::encode_state;
 use std::collections::BTreeMap;
 
@@ -141,7 +140,7 @@ impl Steward {
         io: &Io<'_, '_>,
         consensus: &mut Consensus,
         config: &Config,
-        is_intact: bool,
+        (is_intact, ends_soon): (bool, bool),
     ) -> bool {
         let (now_us, id) = (io.now_us(), consensus.id());
         self.has_successor = config.voters.iter().any(|it| {
@@ -159,7 +158,7 @@ impl Steward {
         let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
         let replicas = io.placement().members();
         // A group that is about to end would make its writes wait twice in a row.
-        if is_fit && io.stage() == Stage::Pending && replicas.read.contains(&id.node()) {
+        if is_fit && ends_soon && replicas.read.contains(&id.node()) {
             return false;
         }
         let preferred =

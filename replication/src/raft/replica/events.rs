@@ -687,8 +687,8 @@ impl Replica {
             || self.snapshot_start().is_some()
     }
 
-    /// Prepares the replica's deletion. The result has the calls that were only queued, and the
-    /// others return to their callers.
+    /// Prepares the replica's deletion. The result has the queued reads and writes, and the other
+    /// calls return to their callers.
     #[must_use]
     pub(crate) fn close(mut self, io: &mut Io<'_, '_>) -> Vec<Call> {
         self.end_download(io);

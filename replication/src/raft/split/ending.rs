@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 
 /// How long a leader waits for a minority that is alive but not ready. It may then need snapshots.
 const STRAGGLER_US_MAX: u64 = 3_000_000;
+/// A group that has waited this long for its end may wait much longer.
+const IMMINENT_US_MAX: u64 = 10_000_000;
 /// How long the first drain may block new transactions across tablets. Each further one takes twice
 /// as long, up to the maximum.
 const DRAIN_US_MIN: u64 = 50_000;
@@ -61,6 +63,11 @@ impl Ending {
     /// Returns whether the group waits for its transactions across tablets.
     pub(crate) fn is_draining(&self) -> bool {
         self.phase == Phase::Draining
+    }
+
+    /// Returns whether the group is likely to end soon.
+    pub(crate) fn is_imminent(&self, now_us: u64) -> bool {
+        self.phase != Phase::Waiting || now_us < self.started_us + IMMINENT_US_MAX
     }
 
     /// Adjusts the pace of the other groups, because this leadership has ended.

@@ -1,9 +1,9 @@
 //! The calls that wait while the leader of a group becomes the leader of its children.
 //!
-//! No other node can serve them sooner, and a retry would add pauses to their latency.
+//! They need the leader, so a retry would only add pauses to their latency.
 
 use crate::raft::io::lineage::range_of;
-use crate::raft::io::{Call, Io};
+use crate::raft::io::{Call, Io, timeline_version};
 use crate::raft::requests::translate;
 
 /// How long calls wait for this node's store. After that, a child may have another leader.
@@ -21,7 +21,11 @@ impl HeldCalls {
         self.calls.is_empty()
     }
 
+    /// Holds a call, or declines it if a follower can serve it.
     pub(crate) fn push(&mut self, io: &mut Io<'_, '_>, call: Call) {
+        if timeline_version(&call.request).is_some() {
+            return io.decline(call.caller);
+        }
         self.until_us.get_or_insert(io.now_us() + HOLD_US_MAX);
         self.calls.push(call);
         self.decline_if_late(io);

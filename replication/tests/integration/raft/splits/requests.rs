@@ -10,7 +10,7 @@ use treering_replication::node::builtin_engine;
 use treering_replication::request::{
     BoundsRequest, Level, ReadTarget, Request, RequestError, Response, Step, Version,
 };
-use treering_replication::storage::{ColumnFamily, PageLimits, Span};
+use treering_replication::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest};
 use treering_replication::version::OperationId;
 
 #[test]
@@ -78,6 +78,27 @@ fn requests_leave_a_leader_whose_store_hangs_during_a_split() {
         it.heal();
         assert_committed(it.mini.wait(id));
     });
+}
+
+#[test]
+fn leader_hands_over_only_if_its_group_cannot_end_soon() {
+    let mut it = Fixture::extended(3, 3, 1);
+    let leader = it.replicas()[0];
+    // No node stores the new count.
+    for node in it.replicas() {
+        it.mini.stuck.insert(NodeId(node), |request| {
+            let is_system = |it: &_| matches!(it, Change::Put(ColumnFamily::System, ..));
+            matches!(request, StoreRequest::Write { changes, .. } if changes.iter().any(is_system))
+        });
+    }
+    it.mini.split(it.keyspace, 2);
+    it.mini.advance_time(SECOND_US);
+    let preferred = it.replicas()[0];
+    assert_ne!(preferred, leader);
+    for (span_s, expected) in [(8, leader), (3, preferred)] {
+        it.mini.advance_time(span_s * SECOND_US);
+        assert_eq!([it.gauge_on(expected, "raft leaders"), it.gauge("raft splits")], [1, 0]);
+    }
 }
 
 /// Returns the times between the splits of the groups that one node leads.
