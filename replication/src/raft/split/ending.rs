@@ -48,6 +48,12 @@ fn is_settled(io: &Io<'_, '_>, consensus: &Consensus, config: &Config) -> bool {
         && !consensus.has_pending_config()
 }
 
+/// Returns how many groups this engine leads before a doubling, if leaders are spread evenly.
+fn parents_per_engine(io: &Io<'_, '_>) -> u64 {
+    let engine_count = io.cx.cluster.nodes().count() * io.cx.shard.count.max(1);
+    u64::from(io.cx.keyspace().settings().tablets.count() / 2) / engine_count as u64
+}
+
 impl Ending {
     pub(crate) fn new(epoch: Epoch, now_us: u64) -> Ending {
         Ending {
@@ -96,7 +102,7 @@ impl Ending {
             && (!has_straggler || now_us >= self.started_us + STRAGGLER_US_MAX)
             && is_settled(io, consensus, config)
             && consensus.accepts_proposals()
-            && let Some(start_us) = io.shared.ending_pace.reserve(now_us)
+            && let Some(start_us) = io.shared.ending_pace.reserve(now_us, parents_per_engine(io))
         {
             (self.phase, self.until_us) = (Phase::Scheduled, start_us);
             io.wake_after(start_us - now_us);

@@ -101,31 +101,33 @@ fn leader_hands_over_only_if_its_group_cannot_end_soon() {
     }
 }
 
-/// Returns the times between the splits of the groups that one node leads.
-fn split_intervals_ms(hop_ms: u64) -> Vec<u64> {
-    let (mut it, mut times_ms) = (Fixture::extended(3, 3, 32), Vec::new());
-    it.settle();
-    let parent_count = it.gauge_on(1, "raft leaders");
+/// Returns the time from the first split of a doubling to its last, if each message takes `hop_ms`.
+fn doubling_ms(tablets: u32, hop_ms: u64) -> u64 {
+    let (mut it, mut elapsed_ms) = (Fixture::extended(3, 3, tablets), 0);
     it.hold_messages();
-    it.mini.split(it.keyspace, 64);
-    while (times_ms.len() as u64) < parent_count {
+    it.mini.split(it.keyspace, 2 * tablets);
+    let deadline_us = it.mini.now_us + 20 * SECOND_US;
+    loop {
+        assert!(it.mini.now_us < deadline_us, "the split does not finish");
         it.mini.advance_time(1000 * hop_ms);
         for (from, to, message) in std::mem::take(&mut it.mini.held) {
             it.mini.deliver(from, to, message);
         }
-        let count = it.gauge_on(1, "raft leaders") - parent_count;
-        times_ms.resize(count as usize, it.mini.now_us / 1000);
+        match it.gauge_on(1, "raft splits") {
+            0 => {}
+            count if count < tablets.into() => elapsed_ms += hop_ms,
+            _ => return elapsed_ms,
+        }
     }
-    times_ms.windows(2).map(|pair| pair[1] - pair[0]).collect()
 }
 
 #[test]
-fn groups_split_one_at_a_time_and_more_slowly_if_their_replicas_are_slow() {
-    // The first 8 groups start before any latency is known.
-    for (hop_ms, expected_ms) in [(1, 10..20), (5, 50..110), (30, 150..240)] {
-        let intervals_ms = split_intervals_ms(hop_ms);
-        assert!(intervals_ms.len() > 8);
-        assert!(intervals_ms[7..].iter().all(|it| expected_ms.contains(it)), "{intervals_ms:?}");
+fn slow_replicas_stretch_a_doubling_to_at_most_about_4_s() {
+    for (tablets, hop_ms, expected_ms) in
+        [(64, 1, 200..400), (64, 5, 900..1600), (64, 30, 2000..3200), (128, 30, 3000..4200)]
+    {
+        let elapsed_ms = doubling_ms(tablets, hop_ms);
+        assert!(expected_ms.contains(&elapsed_ms), "{tablets}, {hop_ms}: {elapsed_ms} ms");
     }
 }
 
