@@ -135,7 +135,7 @@ pub struct Options {
     /// | `memory_limit` | Data | Growth of the RSS |
     /// | --- | --- | --- |
     /// | 16 MiB | 4 million keys of 8 bytes | 17 MiB |
-    /// | 32 MiB | 2,000 to 4,000 keys of 64 KiB | 31 to 47 MiB |
+    /// | 32 MiB | 2,000 to 4,000 keys of 64 KiB | 30 to 50 MiB |
     /// | 64 MiB | 32 values of 8 MiB | 27 to 67 MiB |
     /// | 128 MiB | 8 values of 64 MiB | 87 to 360 MiB |
     ///

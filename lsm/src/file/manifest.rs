@@ -123,9 +123,9 @@ impl ManifestWriter {
         };
         let header = encode_header(number, snapshot.header_version());
         io::write_full(&*writer.file, 0, &header, false).context("write", &path)?;
-        let records = writer.write_edit(snapshot)?;
+        let mut contents = header.to_vec();
+        writer.write_edit(snapshot, &mut contents)?;
         if has_mirror(snapshot.header_version()) {
-            let contents = [&header[..], &records].concat();
             writer.mirror = Mirror::open(&**disk, directory, number, contents);
         }
         disk.sync_directory(directory).context("sync", directory)?;
@@ -204,22 +204,21 @@ impl ManifestWriter {
     /// [`Error::NoSpace`] can be retried. Any other failure poisons the writer, and every later
     /// call returns the same error.
     pub fn append(&mut self, edit: &VersionEdit) -> Result<()> {
-        let records = self.write_edit(edit)?;
+        let mut records = Vec::new();
+        self.write_edit(edit, &mut records)?;
         self.mirror.iter_mut().for_each(|mirror| mirror.append(&records));
         Ok(())
     }
 
-    /// Appends an edit to the manifest itself. Returns the records that it has written.
-    fn write_edit(&mut self, edit: &VersionEdit) -> Result<Vec<u8>> {
+    /// Appends an edit to the manifest itself. On success, the records that it has written have
+    /// been appended to `out`. They are encoded in place, because a snapshot can take many MiB.
+    fn write_edit(&mut self, edit: &VersionEdit, out: &mut Vec<u8>) -> Result<()> {
         if let Some(error) = &self.poison_error {
             return Err(error.clone());
         }
-        let mut payload = Vec::new();
-        edit.encode(&mut payload);
         let path = self.file.path().to_owned();
-        let mut record =
-            encode_record(self.number, self.offset, TYPE_EDIT, self.durable_length, &payload);
-        let write_result = io::write_full(&*self.file, self.offset, &record, false);
+        let record = self.encode_record(TYPE_EDIT, |out| edit.encode(out), out);
+        let write_result = io::write_full(&*self.file, self.offset, record, false);
         if let Err(error) = write_result.context("write", &path) {
             // A full disk is retryable: the next append overwrites the partial record at `offset`.
             if !matches!(error, Error::NoSpace { .. }) {
@@ -238,17 +237,39 @@ impl ManifestWriter {
         self.durable_length = self.offset;
         // The edit is already durable, and the mark only improves corruption detection. If writing
         // it fails, the next record takes its offset.
-        let mark = encode_record(self.number, self.offset, TYPE_MARK, self.durable_length, &[]);
-        if io::write_full(&*self.file, self.offset, &mark, false).is_ok() {
+        let mark = self.encode_record(TYPE_MARK, |_| {}, out);
+        if io::write_full(&*self.file, self.offset, mark, false).is_ok() {
             self.offset += mark.len() as u64;
-            record.extend_from_slice(&mark);
+        } else {
+            out.truncate(out.len() - RECORD_HEADER_BYTES);
         }
         // Without the reservation, an append merely needs free space. The next one tries again.
         let end = allocated_bytes(self.offset + RESERVED_BYTES);
         if self.reserved_end < self.offset + RESERVED_BYTES / 2 && self.file.reserve(end).is_ok() {
             self.reserved_end = end;
         }
-        Ok(record)
+        Ok(())
+    }
+
+    /// Appends the next record to `out`, and returns it.
+    fn encode_record<'a>(
+        &self,
+        kind: u8,
+        encode_payload: impl FnOnce(&mut Vec<u8>),
+        out: &'a mut Vec<u8>,
+    ) -> &'a [u8] {
+        let start = out.len();
+        // The checksum and the length are filled in below.
+        out.extend_from_slice(&[0; 8]);
+        out.push(kind);
+        out.extend_from_slice(&self.durable_length.to_le_bytes());
+        encode_payload(out);
+        let record = &mut out[start..];
+        let payload_bytes = (record.len() - RECORD_HEADER_BYTES) as u32;
+        record[4..8].copy_from_slice(&payload_bytes.to_le_bytes());
+        let crc = extend(context_seed(self.number.0, self.offset), &record[4..]);
+        record[..4].copy_from_slice(&crc.to_le_bytes());
+        record
     }
 
     /// Records the durable length in `CURRENT`, so that losing the last appended edit is detected.
@@ -454,23 +475,6 @@ fn decode_record(number: FileNumber, offset: usize, mut input: &[u8]) -> Option<
     let mut fields = &checksummed[5..];
     let durable = take_u64(&mut fields)?;
     Some(Record { kind: checksummed[4], durable, payload: fields })
-}
-
-fn encode_record(
-    number: FileNumber,
-    offset: u64,
-    kind: u8,
-    durable: u64,
-    payload: &[u8],
-) -> Vec<u8> {
-    let mut record = vec![0; 4];
-    record.extend_from_slice(&(payload.len() as u32).to_le_bytes());
-    record.push(kind);
-    record.extend_from_slice(&durable.to_le_bytes());
-    record.extend_from_slice(payload);
-    let crc = extend(context_seed(number.0, offset), &record[4..]);
-    record[..4].copy_from_slice(&crc.to_le_bytes());
-    record
 }
 
 fn encode_header(number: FileNumber, version: u32) -> [u8; HEADER_BYTES] {

@@ -40,7 +40,7 @@ use crate::format::table_info::{BlobReference, TableInfo};
 use crate::io::Disk;
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
-use crate::mem::large::{HUGE_VALUE_BYTES, LargeBlockLease};
+use crate::mem::large::{self, HUGE_VALUE_BYTES, LargeBlockLease};
 use huge::StreamedBlock;
 use output::Output;
 use std::ops::Range;
@@ -396,7 +396,7 @@ impl TableWriter {
     /// keys and blocks, however well they compress.
     #[inline]
     pub(crate) fn metadata_bytes(&self) -> u64 {
-        // `finish` holds the separators three times: as added, in partitions and in the top level.
+        // `finish` holds the separators up to 3 times: as added, in partitions and as their keys.
         (self.hashes.len() * 8 + 3 * self.index.byte_length()) as u64
     }
 
@@ -419,8 +419,9 @@ impl TableWriter {
         let data_end = self.output.offset();
         let table_id = self.spec.table_id;
         let mut index_bytes = 0;
-        let (partitioned, top_index) = match self.index.finish(data_end as u32, self.flat_index_max)
-        {
+        let built = self.index.finish(data_end as u32, self.flat_index_max);
+        large::free(self.index.into_buffer());
+        let (partitioned, top_index) = match built {
             BuiltIndex::Flat(bytes) => (false, bytes),
             BuiltIndex::Partitioned(partitions) => {
                 let mut top_index = IndexBuilder::new();
@@ -430,7 +431,9 @@ impl TableWriter {
                         append_frame(&mut self.output, table_id, Compression::None, &bytes)?;
                     index_bytes += range.end - range.start;
                 }
-                match top_index.finish(self.output.offset() as u32, usize::MAX) {
+                let built = top_index.finish(self.output.offset() as u32, usize::MAX);
+                large::free(top_index.into_buffer());
+                match built {
                     BuiltIndex::Flat(bytes) => (true, bytes),
                     // Unreachable: no index is larger than `usize::MAX`.
                     BuiltIndex::Partitioned(_) => return Err(versions_too_large()),
@@ -445,6 +448,7 @@ impl TableWriter {
             None => tail_offset..tail_offset,
         };
         let index = append_frame(&mut self.output, table_id, uncompressed, &top_index)?;
+        large::free(top_index);
         self.info.tail_offset = tail_offset;
         let raw_bytes = self.info.raw_key_bytes + self.info.raw_value_bytes;
         self.info.sample = self.sampler.finish(raw_bytes, index.end, self.info.blob_bytes);

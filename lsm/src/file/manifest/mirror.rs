@@ -9,6 +9,7 @@
 use crate::base::key::FileNumber;
 use crate::file::name;
 use crate::io::{self, Disk, File, OpenMode};
+use crate::mem::large;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -42,7 +43,8 @@ impl Mirror {
     pub(super) fn append(&mut self, bytes: &[u8]) {
         self.unwritten.extend_from_slice(bytes);
         if io::write_full(&*self.file, self.offset, &self.unwritten, false).is_ok() {
-            self.offset += std::mem::take(&mut self.unwritten).len() as u64;
+            self.offset += self.unwritten.len() as u64;
+            large::free(std::mem::take(&mut self.unwritten));
         }
     }
 

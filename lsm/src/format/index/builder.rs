@@ -84,6 +84,11 @@ impl IndexBuilder {
         BuiltIndex::Partitioned(partitions)
     }
 
+    /// Returns the buffer of the separators, for the caller to free.
+    pub(crate) fn into_buffer(self) -> Vec<u8> {
+        self.separators
+    }
+
     fn separator_start(&self, i: usize) -> usize {
         if i == 0 { 0 } else { self.separator_ends[i - 1] }
     }
