@@ -501,10 +501,10 @@ fn skipping_keeps_the_guarantees_under_random_faults() {
     assert!(count > 20, "{count}");
 }
 
+#[cfg(feature = "lsm")]
 mod long {
     use super::*;
 
-    #[cfg(feature = "lsm")]
     #[test]
     #[ignore = "takes minutes"]
     fn scan_cost_does_not_grow_with_100_000_deletes() {
