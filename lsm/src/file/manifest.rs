@@ -44,6 +44,7 @@ use crate::base::planted::{Bug, planted};
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::io::{self, Disk, File, OpenMode};
+use crate::mem::large;
 use mirror::Mirror;
 use std::path::Path;
 use std::sync::Arc;
@@ -127,6 +128,8 @@ impl ManifestWriter {
         writer.write_edit(snapshot, &mut contents)?;
         if has_mirror(snapshot.header_version()) {
             writer.mirror = Mirror::open(&**disk, directory, number, contents);
+        } else {
+            large::free(contents);
         }
         disk.sync_directory(directory).context("sync", directory)?;
         writer.make_current(disk, directory)?;
@@ -207,6 +210,7 @@ impl ManifestWriter {
         let mut records = Vec::new();
         self.write_edit(edit, &mut records)?;
         self.mirror.iter_mut().for_each(|mirror| mirror.append(&records));
+        large::free(records);
         Ok(())
     }
 
