@@ -3,6 +3,7 @@
 use super::config::Mode;
 use super::policy::{Policy, Rule, Verdict};
 use super::record::{Member, Phase, Record, Update};
+use super::replacements::{self, Returns};
 use super::steps::{Context, Progress};
 use super::view::{Inventory, Usage, View};
 use crate::base::ids::NodeId;
@@ -71,6 +72,7 @@ pub struct Controller {
     /// Whether the last action was [`Action::List`].
     is_listing: bool,
     status: String,
+    returns: Returns,
 }
 
 impl Controller {
@@ -94,7 +96,7 @@ impl Controller {
         let phase = record.step.as_ref().map(|step| step.phase);
         if phase != self.progress.as_ref().map(|(phase, _)| *phase) {
             let progress = phase.map(|phase| (phase, Progress::new(now.steady_ms)));
-            *self = Controller { progress, ..Controller::default() };
+            self.restart(progress);
         }
         if let Some(failure) = self.failure.as_mut().filter(|failure| !failure.is_recorded) {
             failure.is_recorded = true;
@@ -123,7 +125,7 @@ impl Controller {
     }
 
     /// Like [`Self::next`], in a cluster whose members `dead` are permanently dead. They do not
-    /// count as data nodes, and each is replaced once.
+    /// count as data nodes, and each is replaced once for each outage.
     pub fn next_with_dead(
         &mut self,
         now: Time,
@@ -131,12 +133,19 @@ impl Controller {
         view: &View,
         dead: &BTreeSet<NodeId>,
     ) -> Option<Action> {
+        if let Some(update) = self.returns.observe(now.steady_ms, record, view) {
+            return Some(Action::Commit(update));
+        }
         // A drain is cancelled, because one of the data nodes is down.
         if record.step.as_ref().is_some_and(|step| matches!(step.phase, Phase::Drain { .. })) {
             return self.next(now, record, view);
         }
-        let is_dead =
-            |id: &NodeId| dead.contains(id) && view.node(*id).is_some_and(|it| it.is_down);
+        // A replaced node stays dead through a crash loop, and through a restart of the leader,
+        // which empties `dead`.
+        let is_dead = |id: &NodeId| {
+            record.replaced.contains(id)
+                || dead.contains(id) && view.node(*id).is_some_and(|it| it.is_down)
+        };
         let mut live_view = view.clone();
         let nodes = live_view.nodes.iter_mut().map(|it| &mut it.node);
         nodes.filter(|node| is_dead(&node.id)).for_each(|node| node.weight = 0);
@@ -148,12 +157,16 @@ impl Controller {
         let Some(node) = due.filter(|_| may_grow) else {
             return self.next(now, record, &live_view);
         };
-        let text = format!("add a node to replace node {}, which is dead", node.0);
-        let mut update =
-            begin_growth(record.update().with_event(now.wall_ms, "grow", &text), view, 1);
-        update.record.replaced.retain(|id| view.node(*id).is_some_and(|it| it.is_down));
-        update.record.replaced.push(node);
-        Some(Action::Commit(update))
+        // The previous step may have ended in the same phase, with its timeout used up.
+        self.restart(None);
+        let update = replacements::request(record, now.wall_ms, node);
+        Some(Action::Commit(begin_growth(update, view, 1)))
+    }
+
+    /// Forgets all that belongs to the previous phase.
+    fn restart(&mut self, progress: Option<(Phase, Progress)>) {
+        let returns = std::mem::take(&mut self.returns);
+        *self = Controller { progress, returns, ..Controller::default() };
     }
 
     /// Records the result of [`Action::List`].

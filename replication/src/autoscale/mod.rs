@@ -19,6 +19,7 @@ mod config;
 mod controller;
 mod policy;
 mod record;
+mod replacements;
 mod shrink;
 mod steps;
 mod view;

@@ -26,7 +26,7 @@ pub struct Record {
     pub history: Vec<Event>,
     /// Every node up to this ID is known to understand updates, even while it is down.
     pub last_checked_node: u64,
-    /// The dead members for which a replacement was requested.
+    /// The dead members for which a replacement was requested, and is not due again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<NodeId>,
 }

@@ -5,7 +5,7 @@ use super::controller::{Action, Time};
 use super::policy::{DISK_GROW, GROW_RATIO, Streak};
 use super::record::{Member, Phase, Record, Step, Update, machine_names};
 use super::view::{Inventory, NodeView, Usage, View};
-use super::{counted, percent, shrink};
+use super::{counted, percent, replacements, shrink};
 use crate::base::ids::NodeId;
 
 /// A drain is cancelled if another node is down for this long. A restart takes less.
@@ -55,6 +55,9 @@ impl Context<'_> {
         let count = counted(self.view.data_nodes().count(), "data node");
         let mut update = self.event(kind, &format!("{text}; the cluster has {count}"));
         update.record.step = None;
+        if self.step.phase == Phase::Release {
+            replacements::withdraw(&mut update.record);
+        }
         Ok(Action::Commit(update))
     }
 }
@@ -112,9 +115,7 @@ impl Progress {
 
     fn provision(&self, cx: &Context<'_>, count: usize, last_node: u64) -> Next {
         let (members, config) = (&cx.step.members[..], &cx.record.config);
-        let has_joined = |member: &&Member| {
-            member.find(cx.view).is_some_and(|node| !node.is_down && node.load.is_some())
-        };
+        let has_joined = |member: &&Member| member.find(cx.view).is_some_and(NodeView::is_up);
         // Only the newest machine can be released, so the usable ones are a prefix.
         let (joined, missing) = members.split_at(members.iter().take_while(has_joined).count());
         if !cx.is_on() {
@@ -279,7 +280,8 @@ fn cancel_provision(
     if let Some(unexpected) =
         unexpected.filter(|_| unwanted.iter().any(|it| it.find(cx.view).is_none()))
     {
-        // The provisioner may have predicted a wrong address. Releasing would then destroy data.
+        // The provisioner may have predicted a wrong address. Releasing would then destroy data,
+        // and repeating a replacement would add machines without end.
         let text = format!(
             "{reason}; keeping {}, because node {} joined from the unexpected address {}",
             machine_names(unwanted),
@@ -289,7 +291,10 @@ fn cancel_provision(
         return Ok(Action::Commit(cx.activate("failed", &text, kept)));
     }
     let text = format!("{reason}; releasing {}", machine_names(unwanted));
-    let update = cx.activate(kind, &text, kept);
+    let mut update = cx.activate(kind, &text, kept);
+    if cx.step.members.is_empty() {
+        replacements::withdraw(&mut update.record);
+    }
     Ok(Action::Commit(update.with_step(Phase::Release, unwanted)))
 }
 

@@ -38,6 +38,13 @@ pub struct NodeView {
     pub holds_data: bool,
 }
 
+impl NodeView {
+    /// Returns whether the node is known to run. One that is merely not down may be unknown yet.
+    pub(super) fn is_up(&self) -> bool {
+        !self.is_down && self.load.is_some()
+    }
+}
+
 /// The cluster as the metadata leader sees it.
 #[derive(Clone, Debug, Default)]
 pub struct View {

@@ -14,4 +14,5 @@ mod plan;
 mod tests;
 
 pub use outages::Outages;
+pub(crate) use outages::SETTLING_TIME;
 pub use plan::Plan;

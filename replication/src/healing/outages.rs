@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// An outage ends once the node has been up for this long, so that a crash loop counts as one
 /// outage. Outages that begin within this time of each other count as simultaneous.
-const SETTLING_TIME: Duration = Duration::from_secs(10);
+pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct History {

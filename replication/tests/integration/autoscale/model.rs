@@ -127,9 +127,11 @@ impl Model {
             node.load = Some(load);
         }
         let now = Time { steady_ms: 1000 * self.now_s, wall_ms: 1000 * self.now_s };
+        let earlier_count = self.actions.len();
         while let Some(action) =
             self.controller.next_with_dead(now, &self.record, &self.view, &self.dead)
         {
+            assert!(self.actions.len() < earlier_count + 1000, "{action:?} repeats endlessly");
             let result = self.perform(&action);
             match (result, &action) {
                 _ if self.crash_after == Some(self.actions.len()) => {

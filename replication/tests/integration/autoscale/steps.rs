@@ -84,6 +84,103 @@ fn dead_node_is_replaced_once_even_at_the_maximum() {
     }
 }
 
+impl Model {
+    fn set_node_2_dead(&mut self, is_dead: bool) {
+        let node = &mut self.view.nodes[1];
+        node.is_down = is_dead;
+        self.dead = is_dead.then_some(node.node.id).into_iter().collect();
+    }
+}
+
+/// Returns a cluster of 4 nodes that provisions a replacement for node 2, and never shrinks.
+fn replacing(max_nodes: u32) -> Model {
+    let mut model = Model::new(4, config(3, max_nodes));
+    model.record.config.shrink_delay_s = 86_400;
+    model.set_node_2_dead(true);
+    model.run_until(LOW, |model| model.machine_count == 5);
+    model
+}
+
+#[test]
+fn node_that_returns_and_dies_again_is_replaced_again() {
+    // A crash loop is one outage.
+    for (up_s, return_count, count) in [(5, 4, 5), (15, 1, 6)] {
+        let mut model = replacing(9);
+        model.settles_at(LOW, 5);
+        for _ in 0..return_count {
+            model.set_node_2_dead(false);
+            model.run(up_s, LOW);
+            model.set_node_2_dead(true);
+            model.run(1000, LOW);
+        }
+        model.settles_at(LOW, count);
+    }
+}
+
+#[test]
+fn replacement_that_fails_or_is_cancelled_is_repeated() {
+    for is_cancelled in [false, true] {
+        let mut model = replacing(9);
+        match is_cancelled {
+            true => model.record.config.mode = Mode::DryRun,
+            false => model.starting.clear(),
+        }
+        model.run_until(LOW, |model| model.events.iter().any(|it| it.text.contains("releasing")));
+        model.record.config.mode = Mode::On;
+        model.run(5000, LOW);
+        model.settles_at(LOW, 5);
+    }
+}
+
+#[test]
+fn failed_growth_repeats_no_earlier_replacement() {
+    let mut model = replacing(9);
+    model.settles_at(LOW, 5);
+    model.run_until(2.0 * HIGH, |model| model.machine_count > 5);
+    model.record.config.mode = Mode::DryRun;
+    model.settles_at(LOW, 5);
+    model.record.config.mode = Mode::On;
+    model.run(1000, LOW);
+    model.settles_at(LOW, 5);
+}
+
+#[test]
+fn replacement_outlasts_a_provisioner_that_cannot_list() {
+    let mut model = Model::new(4, config(3, 9));
+    model.is_provisioner_broken = true;
+    model.set_node_2_dead(true);
+    model.run(1500, LOW);
+    assert_eq!(model.events.iter().filter(|it| it.kind == "grow").count(), 3);
+    model.is_provisioner_broken = false;
+    model.run(1000, LOW);
+    model.settles_at(LOW, 5);
+}
+
+#[test]
+fn cancelled_replacement_that_is_kept_is_not_repeated() {
+    let mut model = replacing(9);
+    model.run(model.boot_s - 1, LOW);
+    // The node joins as the step is cancelled, and cannot be removed.
+    model.record.config.mode = Mode::DryRun;
+    model.view.local_keyspace = Some("cache".to_owned());
+    model.settles_at(LOW, 5);
+    model.record.config.mode = Mode::On;
+    model.run(1000, LOW);
+    model.settles_at(LOW, 5);
+}
+
+#[test]
+fn replacement_at_the_maximum_outlasts_a_restart_of_the_leader() {
+    let mut model = replacing(4);
+    // The leader has yet to notice the outage, as in a crash loop, and its delay starts again.
+    model.controller = Default::default();
+    model.set_node_2_dead(false);
+    model.run(5, LOW);
+    model.view.nodes[1].is_down = true;
+    model.settles_at(LOW, 5);
+    assert!(!model.has_event("cancelled", ""), "{:#?}", model.events);
+}
+
 #[test]
 fn failing_provisioner_is_reported_once_and_retried_with_backoff() {
     let mut model = Model::new(3, config(3, 9));
