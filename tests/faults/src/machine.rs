@@ -9,8 +9,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use treering_launcher::Process;
 
-/// The size of the disk of each machine, in a short run.
+/// The disk space of each machine for the workload of a short run.
 const DISKS_MIB: [u64; MACHINE_COUNT] = [256, 224, 384, 192, 320, 208];
+/// Each disk also has room for a copy of the largest load of `SmallDisk`, with its Raft logs.
+const BULK_MIB: u64 = 136;
 const BLOCK_BYTES: u64 = 4096;
 /// Small memtables make the node flush and compact during a short run.
 const MEMORY: &str = "8MiB";
@@ -202,7 +204,7 @@ impl Machine {
     }
 
     fn disk_mib(&self) -> u64 {
-        DISKS_MIB[self.index] * u64::from(self.program.size)
+        DISKS_MIB[self.index] * u64::from(self.program.size) + BULK_MIB
     }
 
     /// Returns the mount point of the disk.
