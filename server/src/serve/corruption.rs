@@ -7,7 +7,7 @@
 use crate::node::membership::dispensable;
 use crate::node::membership::member_file::Member;
 use crate::node::monitoring::health::{
-    RAFT_UNLOADABLE, corrupt_keyspaces, describe_corruption, holds_tablets,
+    RAFT_UNLOADABLE, corrupt_keyspaces, describe_corruption, describe_unloadable, holds_tablets,
 };
 use crate::service::AdminService;
 use std::path::Path;
@@ -29,18 +29,25 @@ const CHECK_COUNT: u32 = 15;
 /// The count while Raft tablets of the node move. Their repair waits for that, but the move may
 /// also wait for the repair.
 const MOVING_CHECK_COUNT: u32 = 600;
+/// One in this many checks looks for unloadable Raft replicas, because that visits every replica.
+const REPLICA_CHECK_PERIOD: u64 = 10;
 
 /// Resolves to a description of the corruption once the node should rejoin, and has recorded that.
 pub(super) async fn wait_until_beyond_repair(admin: &AdminService, data: &Path) -> String {
     let (node, mut count, mut last_obstacle) = (admin.node.0, 0_u32, None);
+    let (mut round, mut unloadable) = (0, None);
     loop {
         sleep(INTERVAL).await;
+        round += 1;
+        if unloadable.is_some() || round % REPLICA_CHECK_PERIOD == 0 {
+            unloadable = describe_unloadable(&admin.driver.gauges());
+        }
         let db = admin.driver.store().db().clone();
         let corrupt = run_blocking(move || corrupt_keyspaces(&db, false)).await;
         admin.meta.observations().corrupt_range_count = corrupt.iter().map(|it| it.1).sum();
         let is_in_tablets = corrupt.iter().all(|(name, _)| holds_tablets(name));
         let mut obstacle = None;
-        if let Some(description) = describe_corruption(&corrupt)
+        if let Some(description) = describe_corruption(&corrupt).or_else(|| unloadable.clone())
             && let Ok(status) = admin.cluster_status(&StatusRequest::default()).await
             && let Some(count_min) = check_count(&status, node, is_in_tablets)
         {

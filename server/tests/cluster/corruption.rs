@@ -162,14 +162,30 @@ mod long {
     #[test]
     #[ignore = "long"]
     fn running_node_with_corrupt_votes_rejoins_in_the_same_process() {
+        assert_node_with_corrupt_votes_rejoins("tablets", |_| {});
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn node_rejoins_although_a_split_has_deleted_its_corrupt_votes() {
+        assert_node_with_corrupt_votes_rejoins("Raft votes or logs", |other| {
+            let split = ["keyspace", "set-tablets", "raft", "32"];
+            wait_until("the split starts", || other.cli(&split).status.success());
+        });
+    }
+
+    /// Calls `while_stopped` with another node. `part` is what the node must name as corrupt.
+    fn assert_node_with_corrupt_votes_rejoins(part: &str, while_stopped: fn(&NodeProcess)) {
         let mut nodes = start(3);
         let load = Load::start(&nodes);
         await_member_file(&nodes[2]);
         assert!(nodes[2].stop());
         let table = corrupt_column_family(&nodes[2], RAFT_STATE);
+        while_stopped(&nodes[0]);
         let log = nodes[2].launch_in_background();
         log.expect("treering node 3 ");
         log.expect("treering node 4 ");
+        log.expect(&format!("corrupt data in the node's {part}"));
         await_healing(&nodes, 2, &table);
         nodes[1].kill();
         load.verify();

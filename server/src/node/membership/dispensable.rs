@@ -4,6 +4,7 @@
 //! and intact. A node evaluates this again after it has stopped responding. Of two corrupt nodes
 //! that share a tablet, at most one can therefore discard its data.
 
+use crate::node::monitoring::health::RAFT_UNLOADABLE;
 use treering_dataplane::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
@@ -54,7 +55,8 @@ fn keyspace_obstacle(
 
 fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
     let Some(node) = node else { return Some("has not been replaced yet") };
-    if node.corrupt_ranges > Some(0) || fold_gauge(node, TABLETS_REBUILDING, u64::max) > 0 {
+    let has = |name| fold_gauge(node, name, u64::max) > 0;
+    if node.corrupt_ranges > Some(0) || has(TABLETS_REBUILDING) || has(RAFT_UNLOADABLE) {
         return Some(CORRUPT);
     }
     let is_old = node.corrupt_ranges.is_none();
@@ -92,7 +94,7 @@ mod tests {
 
     #[test]
     fn every_other_replica_must_be_up_and_intact() {
-        let faults: [fn(&mut NodeStatus); 7] = [
+        let faults: [fn(&mut NodeStatus); 8] = [
             |node| node.is_down = true,
             |node| node.is_starting = true,
             |node| node.corrupt_ranges = Some(1),
@@ -100,6 +102,7 @@ mod tests {
             |node| node.trouble = "slow disk".to_owned(),
             |node| node.gauges.push(gauge(TABLETS_REBUILDING)),
             |node| node.gauges.push(gauge(RAFT_COPYING)),
+            |node| node.gauges.push(gauge(RAFT_UNLOADABLE)),
         ];
         for fault in faults {
             let at = |index: usize| obstacle_after("quorum", |it| fault(&mut it.nodes[index]));

@@ -4,6 +4,7 @@ use crate::node::identity;
 use std::collections::BTreeSet;
 use treering_lsm::{Db, Degradation, HealthReport, HealthState};
 use treering_meta as meta;
+use treering_replication::node::Gauges;
 use treering_status::health::{DISK_FULL, LEADERLESS, STORAGE_FAILED};
 
 // The gauges of the `raft` engine that indicate a fault.
@@ -53,6 +54,19 @@ pub(crate) fn describe_raft_fault(total: impl Fn(&str) -> u64) -> Option<String>
             "unusable raft replicas: {count}; check the disk, and see the log of the node"
         )),
     }
+}
+
+/// Returns the sum of a gauge over all keyspaces.
+pub(crate) fn gauge_total(gauges: &Gauges, name: &str) -> u64 {
+    let values = gauges.iter().flat_map(|(_, gauges)| gauges);
+    values.filter(|(label, _)| *label == name).map(|(_, value)| value).sum()
+}
+
+/// Describes the Raft replicas that the node cannot load, if there are any. The storage engine may
+/// know no corruption then: a split deletes a corrupt replica, and its children stay unloadable.
+pub(crate) fn describe_unloadable(gauges: &Gauges) -> Option<String> {
+    (gauge_total(gauges, RAFT_UNLOADABLE) > 0)
+        .then(|| "corrupt data in the node's Raft votes or logs".to_owned())
 }
 
 /// Returns the keyspaces of the storage engine in which it has found corruption, each with its

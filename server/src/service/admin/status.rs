@@ -7,7 +7,8 @@ use super::cluster::AdminService;
 use super::load::local_load;
 use super::load_summary::reconcile;
 use crate::node::monitoring::health::{
-    StorageFault, corrupt_keyspaces, describe_corruption, describe_raft_fault,
+    StorageFault, corrupt_keyspaces, describe_corruption, describe_raft_fault, describe_unloadable,
+    gauge_total,
 };
 use crate::node::resources::disk_usage::disk_used_bytes;
 use std::collections::{BTreeSet, HashMap};
@@ -76,17 +77,14 @@ impl AdminService {
              that are down"
                 .to_owned()
         });
-        let raft_fault = describe_raft_fault(|name| {
-            let values = gauges.iter().flat_map(|(_, gauges)| gauges);
-            values.filter(|(label, _)| *label == name).map(|(_, value)| value).sum()
-        });
+        let raft_fault = describe_raft_fault(|name| gauge_total(&gauges, name));
         let corrupt = corrupt_keyspaces(self.driver.store().db(), false);
-        let corruption = describe_corruption(&corrupt).map(|description| {
-            match &self.meta.observations().rejoin_obstacle {
+        let corruption = describe_corruption(&corrupt).or_else(|| describe_unloadable(&gauges));
+        let corruption =
+            corruption.map(|description| match &self.meta.observations().rejoin_obstacle {
                 Some(obstacle) => format!("{description}; the node keeps it, because {obstacle}"),
                 None => format!("{description}; the node is repairing it from other replicas"),
-            }
-        });
+            });
         // Corruption is the cause of a failing compaction.
         let fault = match fault {
             Some(StorageFault::Background(_)) if corruption.is_some() => None,
