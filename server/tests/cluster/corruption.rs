@@ -11,6 +11,7 @@ use treering_server::client::Client;
 
 /// The state of the raft keyspace, which [`start`] creates third. Its first key is a vote.
 const RAFT_STATE: &str = "k3.graves";
+const DAMAGE: [u8; 16] = [0xa5; 16];
 
 fn files(node: &NodeProcess, part: &str) -> BTreeSet<PathBuf> {
     let paths = node.data_path().read_dir().unwrap().map(|file| file.unwrap().path());
@@ -19,7 +20,7 @@ fn files(node: &NodeProcess, part: &str) -> BTreeSet<PathBuf> {
 
 fn overwrite(path: &Path, offset: u64) {
     let file = std::fs::File::options().write(true).open(path).unwrap();
-    file.write_all_at(&[0xa5; 16], offset).unwrap();
+    file.write_all_at(&DAMAGE, offset).unwrap();
 }
 
 /// Compacts a column family of a stopped node into one table, and corrupts its first block.
@@ -49,14 +50,16 @@ pub(super) fn await_member_file(node: &NodeProcess) {
     wait_until("the node has recorded its peers", || text().matches("127.0.0.1").count() == 3);
 }
 
-/// Waits until `table` is gone, and the cluster has 3 healthy nodes with all replicas.
-fn await_healing(nodes: &[NodeProcess], index: usize, table: &Path) {
+/// Waits until the corrupt `file` is gone, and the cluster has 3 healthy nodes with all replicas.
+fn await_healing(nodes: &[NodeProcess], index: usize, file: &Path) {
+    // The new database of a node that has rejoined may reuse the name.
+    let is_damaged = |bytes: Vec<u8>| bytes.windows(DAMAGE.len()).any(|it| it == DAMAGE);
     let observer = &nodes[(index + 1) % 3];
     wait_until("the node has healed", || {
         let status = status(observer);
         let members = status["nodes"].as_array().unwrap().iter();
         let healthy = members.filter(|it| it["is_down"] == false && it["trouble"] == "");
-        !table.exists()
+        !std::fs::read(file).is_ok_and(is_damaged)
             && healthy.count() == 3
             && settled_replicas(observer).is_some()
             && files(&nodes[index], ".corrupt-").is_empty()
@@ -91,7 +94,7 @@ fn node_with_an_unreadable_database_rejoins_once_all_other_replicas_are_up() {
     nodes[1].cli_ok(&["keyspace", "drop", "single"]);
     log.expect("treering node 4 ");
     log.expect("this node has rejoined because its database was corrupt");
-    await_healing(&nodes, 0, &nodes[0].data_path().join(".corrupt-1"));
+    await_healing(&nodes, 0, &manifest);
     assert!(nodes[0].data_path().join("checkpoints/monday/CURRENT").exists());
     nodes[1].kill();
     load.verify();
