@@ -3,8 +3,6 @@
 //! A split takes several round trips, during which its tablet's writes wait. If splits saturate a
 //! thread of any replica, each of those takes much longer. The pace therefore follows the latency.
 
-use crate::raft::TICK_US;
-
 /// The interval between splits is this many times the latency of their last entries.
 const LATENCY_FACTOR: u64 = 10;
 const INTERVAL_US_MIN: u64 = 12_500;
@@ -13,6 +11,8 @@ const INTERVAL_US_MAX: u64 = 200_000;
 /// The pace alone does not stretch a doubling beyond this time, because every report of a child and
 /// every waiting group costs time too. [`INTERVAL_US_MIN`] takes precedence.
 const DOUBLING_US_MAX: u64 = 4_000_000;
+/// How far ahead a group may reserve its start: until its next tick.
+const HORIZON_US: u64 = 100_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
@@ -22,12 +22,12 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Returns the time at which the caller may start, or `None` if it must ask again at its next
-    /// tick. The engine splits about `group_count` groups in this doubling.
+    /// Returns the time at which the caller may start, or `None` if it must ask again later. The
+    /// engine splits about `group_count` groups in this doubling.
     pub(crate) fn reserve(&mut self, now_us: u64, group_count: u64) -> Option<u64> {
         let interval_us = self.interval_us.min(DOUBLING_US_MAX / group_count.max(1));
         let start_us = now_us.max(self.last_start_us + interval_us.max(INTERVAL_US_MIN));
-        (start_us < now_us + TICK_US).then(|| {
+        (start_us < now_us + HORIZON_US).then(|| {
             self.last_start_us = start_us;
             start_us
         })
