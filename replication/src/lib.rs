@@ -91,8 +91,8 @@
 //! | [`storage`] | the storage interface and the key encoding |
 //! | [`membership`] | failure detection, clock skew and load reports |
 //! | [`balance`] | tablet load, hot keys, and the swaps that even out load |
-//! | [`autoscale`] | the policy that derives a node count from the load |
 //! | [`healing`] | the policy that rebuilds the replicas of dead nodes |
+//! | [`autoscale`] | the policy that derives a node count from the load |
 //! | [`request`] | client requests and their responses |
 //! | [`protocol`] | the interface of a replication engine |
 //! | [`bulk`] | operations that take many requests: scans, range deletes and batches |

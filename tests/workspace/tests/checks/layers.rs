@@ -22,7 +22,7 @@ const LAYERS: [(&str, &str); 7] = [
     ("meta", "base state storage net leader group recovery compat"),
     (
         "replication",
-        "base version placement cluster storage membership balance autoscale healing request \
+        "base version placement cluster storage membership balance healing autoscale request \
          protocol bulk quorum raft local node sim compat",
     ),
     ("server", "base client settings node service serve command compat"),
