@@ -46,6 +46,7 @@ use group::Group;
 use io::confirmation::Claims;
 use io::lineage::{self, Stage};
 use io::message::{self, Incoming, Message};
+use io::timing::TICK_US;
 use io::{Call, Caller, GROUP_TOKEN_BASE, Io, Purpose, ROUND_TOKEN, Shared, is_suspect};
 use requests::routing::{self, LocalAttempt, Requests};
 use requests::translate;
@@ -54,8 +55,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const TICK_TOKEN: u64 = 0;
 const REQUESTS_TOKEN: u64 = 1;
-/// The interval at which groups with work in progress are visited.
-const TICK_US: u64 = 100_000;
 /// The idle groups are divided into this many parts. In each interval, the groups of one part are
 /// visited and send a heartbeat.
 const IDLE_PART_COUNT: usize = 10;

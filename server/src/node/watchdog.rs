@@ -4,7 +4,7 @@
 //! A stalled disk can block any thread that runs the state machine, so it is detected on a separate
 //! thread that takes no lock.
 
-use super::monitoring::health::RAFT_MOVABLE_LEADERS;
+use super::monitoring::health::{RAFT_MOVABLE_LEADERS, gauge_total};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -175,10 +175,7 @@ impl Watchdog {
         if !has_peers {
             return;
         }
-        let has_movable_leader = || {
-            let mut gauges = driver.gauges().into_iter().flat_map(|(_, gauges)| gauges);
-            gauges.any(|(name, count)| name == RAFT_MOVABLE_LEADERS && count > 0)
-        };
+        let has_movable_leader = || gauge_total(&driver.gauges(), RAFT_MOVABLE_LEADERS) > 0;
         let tablets = poll_until(HANDOVER_POLL_INTERVAL, || !has_movable_leader());
         let handover = async { tokio::join!(tablets, self.meta.resign()) };
         if timeout(HANDOVER_TIMEOUT, handover).await.is_err() {

@@ -8,6 +8,7 @@
 //! | `confirmation` | confirms the leaders of many groups with one message to each peer |
 //! | `full_disk` | keeps groups working on the reserve of a full disk |
 //! | `pace` | spaces the splits of the groups |
+//! | `timing` | the engine's tick |
 //! | `lineage` | relates the range of a group to the current tablets |
 
 pub(super) mod confirmation;
@@ -16,6 +17,7 @@ pub(super) mod full_disk;
 pub(super) mod lineage;
 pub(super) mod message;
 mod pace;
+pub(super) mod timing;
 pub(super) mod writer;
 
 pub use context::RaftLimits;

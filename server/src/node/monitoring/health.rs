@@ -42,9 +42,9 @@ impl StorageFault {
     }
 }
 
-/// Describes the faults of a node's Raft replicas. `total` sums a gauge over all keyspaces.
-pub(crate) fn describe_raft_fault(total: impl Fn(&str) -> u64) -> Option<String> {
-    match (total(RAFT_UNUSABLE), total(RAFT_LEADERLESS)) {
+/// Describes the faults of a node's Raft replicas.
+pub(crate) fn describe_raft_fault(gauges: &Gauges) -> Option<String> {
+    match (gauge_total(gauges, RAFT_UNUSABLE), gauge_total(gauges, RAFT_LEADERLESS)) {
         (0, 0) => None,
         (0, count) => Some(format!(
             "{LEADERLESS}{count}; unless an election is in progress, a majority of their voters is \

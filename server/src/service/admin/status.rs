@@ -8,7 +8,6 @@ use super::load::local_load;
 use super::load_summary::reconcile;
 use crate::node::monitoring::health::{
     StorageFault, corrupt_keyspaces, describe_corruption, describe_raft_fault, describe_unloadable,
-    gauge_total,
 };
 use crate::node::resources::disk_usage::disk_used_bytes;
 use std::collections::{BTreeSet, HashMap};
@@ -77,7 +76,7 @@ impl AdminService {
              that are down"
                 .to_owned()
         });
-        let raft_fault = describe_raft_fault(|name| gauge_total(&gauges, name));
+        let raft_fault = describe_raft_fault(&gauges);
         let corrupt = corrupt_keyspaces(self.driver.store().db(), false);
         let corruption = describe_corruption(&corrupt).or_else(|| describe_unloadable(&gauges));
         let corruption =
