@@ -7,6 +7,7 @@ mod tests;
 
 use crate::history::{Action, Id, Operation, Outcome, Workload};
 use porcupine_rs::{CheckResult, Model};
+use siblings::Quorum;
 use std::time::Duration;
 
 /// The time limit of the search for one key. It usually takes milliseconds.
@@ -59,9 +60,8 @@ pub(crate) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
     }
     match workload {
         Workload::Register => register::check(operations),
-        Workload::Mixed | Workload::Causal => siblings::check(operations, |_| true),
-        // A sloppy read may be stale or empty, so only the final state is guaranteed.
-        Workload::Sloppy => siblings::check(operations, |read| read.action == Action::FinalRead),
+        Workload::Mixed | Workload::Causal => siblings::check(operations, Quorum::Strict),
+        Workload::Sloppy => siblings::check(operations, Quorum::Sloppy),
     }
 }
 

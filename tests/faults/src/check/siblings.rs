@@ -12,11 +12,20 @@ use std::time::Duration;
 const RETRY_TRANSIT_MAX: Duration = Duration::from_secs(1);
 const REMEMBERED_COUNT: usize = 8;
 
-/// Checks the reads that `is_checked` selects. Every value must be the ID of a put.
-pub(super) fn check(operations: &[Operation], is_checked: fn(&Operation) -> bool) -> Verdict {
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Quorum {
+    Strict,
+    /// A read may be stale or empty, so only the final state is guaranteed.
+    Sloppy,
+}
+
+/// Checks the reads that the guarantees apply to. Every value must be the ID of a put.
+pub(super) fn check(operations: &[Operation], quorum: Quorum) -> Verdict {
+    let is_checked =
+        |read: &Operation| quorum == Quorum::Strict || read.action == Action::FinalRead;
     let may_repeat = (0..operations.len()).map(|id| may_repeat(operations, id)).collect();
     let reads = reads(operations).filter(|it| is_checked(it.1)).collect();
-    let key = KeyHistory { operations, reads, may_repeat };
+    let key = KeyHistory { operations, quorum, reads, may_repeat };
     let violation = key.reads.iter().find_map(|&(id, read, values)| {
         let (check, problem) =
             key.find_stale(read, values).or_else(|| key.find_missing(read, values))?;
@@ -39,6 +48,7 @@ fn may_repeat(operations: &[Operation], id: Id) -> bool {
 
 struct KeyHistory<'a> {
     operations: &'a [Operation],
+    quorum: Quorum,
     /// The reads that the guarantees apply to.
     reads: Vec<(Id, &'a Operation, &'a [Id])>,
     may_repeat: Vec<bool>,
@@ -50,6 +60,9 @@ impl KeyHistory<'_> {
         values.iter().filter(|value| !self.may_repeat[**value]).find_map(|&value| {
             if values.iter().filter(|other| **other == value).count() > 1 {
                 return Some((Check::Duplicated, format!("returned {value} twice")));
+            }
+            if self.may_return(value) {
+                return None;
             }
             if let Some(write) = self.operations.iter().position(|write| {
                 write.is_acknowledged_before(read.start) && self.must_replace(write, value)
@@ -64,6 +77,25 @@ impl KeyHistory<'_> {
             let problem = format!("returned {value}, which read {earlier} had seen replaced");
             Some((Check::NotMonotonic, problem))
         })
+    }
+
+    /// Returns true if `value` is from a sloppy retry whose operation ID may have been evicted
+    /// before its attempts were merged. See "Sloppy retries" in the manual.
+    fn may_return(&self, value: Id) -> bool {
+        if self.quorum == Quorum::Strict || self.operations[value].retried_at.is_none() {
+            return false;
+        }
+        // Each replacement lists the ID again, so the last one counts.
+        let acknowledged = self.operations.iter().filter(|it| it.outcome == Outcome::Acknowledged);
+        let replacing = acknowledged.filter(|write| self.must_replace(write, value));
+        let Some(replaced_at) = replacing.map(|write| write.start).max() else { return false };
+        // A lower bound: a context may also name deletes and earlier writes.
+        let overwrite_count = |write: &Operation| match write.write_context() {
+            Some(Context::Of(source)) => self.operations[source].values().map_or(1, <[Id]>::len),
+            _ => 0,
+        };
+        let later = self.operations.iter().filter(|write| write.end > replaced_at);
+        later.map(overwrite_count).sum::<usize>() > REMEMBERED_COUNT
     }
 
     /// Finds a value for which the read returned neither the value nor a successor.

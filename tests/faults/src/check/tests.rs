@@ -119,6 +119,42 @@ fn sloppy_reads_may_be_stale_but_the_final_state_is_exact() {
 }
 
 #[test]
+fn only_a_sloppy_retry_may_return_and_only_after_more_than_8_overwrites() {
+    let verdict = |workload, is_retried: bool, last: Id, values: &[Id]| {
+        let retried_at = is_retried.then_some(Duration::from_millis(1));
+        let mut prefix = vec![Operation { retried_at, ..acked(0, Put(Empty)) }];
+        prefix.extend((1..=last).map(|id| acked(id as u64 * 10, Put(Of(id - 1)))));
+        violation(workload, &prefix, operation(500, 505, FinalRead, Values(values.to_vec())))
+    };
+    assert_eq!(verdict(Sloppy, true, 9, &[9, 0]), None);
+    assert_eq!(verdict(Sloppy, true, 8, &[8, 0]), Some(Check::Revived));
+    assert_eq!(verdict(Sloppy, false, 9, &[9, 0]), Some(Check::Revived));
+    assert_eq!(verdict(Mixed, true, 9, &[9, 0]), Some(Check::Revived));
+    assert_eq!(verdict(Sloppy, true, 9, &[9, 0, 0]), Some(Check::Duplicated));
+    assert_eq!(verdict(Sloppy, true, 9, &[0]), Some(Check::Lost));
+}
+
+#[test]
+fn overwrites_before_its_replacement_do_not_let_a_sloppy_retry_return() {
+    let retried_at = Some(Duration::from_millis(1));
+    let mut prefix = vec![Operation { retried_at, ..acked(0, Put(Empty)) }, acked(10, Put(Empty))];
+    prefix.extend((2..=12).map(|id| acked(id as u64 * 10, Put(Of(id - 1)))));
+    prefix.push(acked(200, Put(Of(0))));
+    let last = operation(500, 505, FinalRead, Values(vec![13, 12, 0]));
+    assert_eq!(violation(Sloppy, &prefix, last), Some(Check::Revived));
+}
+
+#[test]
+fn sloppy_retry_that_is_replaced_again_must_not_return_again() {
+    let retried_at = Some(Duration::from_millis(1));
+    let mut prefix = vec![Operation { retried_at, ..acked(0, Put(Empty)) }];
+    prefix.extend((1..=9).map(|id| acked(id as u64 * 10, Put(Of(id - 1)))));
+    prefix.extend([read(200, &[9, 0]), acked(210, Put(Of(10)))]);
+    let last = operation(500, 505, FinalRead, Values(vec![11, 0]));
+    assert_eq!(violation(Sloppy, &prefix, last), Some(Check::Revived));
+}
+
+#[test]
 fn register_orders_concurrent_writes_once() {
     let prefix = [acked(0, Put(Blind)), acked(2, Put(Blind)), read(10, &[0])];
     assert_eq!(violation(Register, &prefix, read(20, &[0])), None);
