@@ -62,6 +62,7 @@ features! {
     4 DividedWrites "cursors within a large write";
     4 ArchiveShifts "archiving after the clocks were ahead";
     4 SpaceLimits "placement by free disk space";
+    4 RoundTrips "round trips in heartbeats";
 }
 
 impl Feature {

@@ -26,6 +26,7 @@ pub use counter_history::CounterHistory;
 pub use gossip::{Gossip, GossipAction, GossipTimer};
 pub use load::NodeLoad;
 pub(crate) use load::{LoadReport, Loads};
+pub(crate) use peers::Echo;
 pub use peers::{HEARTBEAT_US, Heartbeat, Peers};
 
 // Former names, kept so that existing programs still compile.

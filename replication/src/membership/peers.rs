@@ -14,6 +14,7 @@ mod impairment;
 mod probes;
 #[cfg(test)]
 mod tests;
+mod transit;
 mod versions;
 
 use super::clock::{ClusterTime, Estimate, JUMP_MS, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
@@ -22,6 +23,8 @@ use crate::cluster::ClusterVersion;
 use crate::version::Dot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+pub(crate) use transit::Echo;
+use transit::Transits;
 
 /// The interval between two ticks, and so between the heartbeats to a peer that is being probed.
 pub const HEARTBEAT_US: u64 = 100_000;
@@ -61,18 +64,8 @@ struct Peer {
     clock: PeerClock,
     /// False for a sender that is not in the cluster as this node knows it. Its clock has no vote.
     is_member: bool,
-    /// The minimum of (local receive time - peer's send time) in the current window and in the
-    /// previous one. This is the minimum latency plus the offset between the two monotonic clocks.
-    min_transit_us: [i64; 2],
-    window_end_us: u64,
-    window_sample_count: u32,
+    transits: Transits,
 }
-
-/// The length of a window for `min_transit_us`. Old samples expire because the clocks drift.
-const TRANSIT_WINDOW_US: u64 = 5_000_000;
-/// A window lasts until it has this many samples, so that a few delayed heartbeats of a rarely
-/// probed peer do not become its baseline.
-const TRANSIT_SAMPLE_COUNT_MIN: u32 = 4;
 
 /// The message that shows a peer that the sender is alive, and carries its clocks.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -132,7 +125,7 @@ impl Peers {
             return;
         }
         if heartbeat.birth > peer.process {
-            (peer.process, peer.min_transit_us) = (heartbeat.birth, [i64::MAX; 2]);
+            (peer.process, peer.transits) = (heartbeat.birth, Transits::default());
         }
         if peer.is_awaited {
             let interval = monotonic_us.saturating_sub(peer.silent_since_us);
@@ -142,16 +135,7 @@ impl Peers {
         }
         (peer.silent_since_us, peer.sent_us) = (monotonic_us, heartbeat.steady_us);
         (peer.is_awaited, peer.version) = (true, Some(ClusterVersion::V1));
-        peer.window_sample_count = peer.window_sample_count.saturating_add(1);
-        if monotonic_us >= peer.window_end_us
-            && peer.window_sample_count >= TRANSIT_SAMPLE_COUNT_MIN
-        {
-            peer.window_sample_count = 0;
-            peer.window_end_us = monotonic_us + TRANSIT_WINDOW_US;
-            peer.min_transit_us = [i64::MAX, peer.min_transit_us[0]];
-        }
-        let transit = (monotonic_us as i64).wrapping_sub(heartbeat.steady_us as i64);
-        peer.min_transit_us[0] = peer.min_transit_us[0].min(transit);
+        peer.transits.record(monotonic_us, heartbeat.steady_us);
         let confirmed = trailer.first_chunk().map(|bytes| i64::from_le_bytes(*bytes));
         peer.clock.record_sample(monotonic_us, heartbeat.steady_us, heartbeat.wall_ms, confirmed);
     }
@@ -194,26 +178,6 @@ impl Peers {
     /// arrived.
     pub fn process(&self, node: NodeId) -> u64 {
         self.by_node.get(&node).map_or(0, |peer| peer.process)
-    }
-
-    /// Returns how much longer a message was in transit than the fastest recent heartbeat.
-    ///
-    /// `process` identifies the sender's process by its first incarnation number, and `sent_us` is
-    /// the send time on that process's monotonic clock. Returns `None` if no heartbeat has arrived
-    /// from that process, or if one has arrived from a later process.
-    pub fn delay_us(
-        &self,
-        node: NodeId,
-        process: u64,
-        monotonic_us: u64,
-        sent_us: u64,
-    ) -> Option<u64> {
-        let [current, previous] =
-            self.by_node.get(&node).filter(|peer| peer.process == process)?.min_transit_us;
-        let min_transit =
-            Some(current.min(previous)).filter(|min_transit| *min_transit != i64::MAX)?;
-        let transit = (monotonic_us as i64).wrapping_sub(sent_us as i64);
-        Some(u64::try_from(transit.saturating_sub(min_transit)).unwrap_or(0))
     }
 
     /// Detects pauses of this node, and excludes them from each peer's silence. Must be called at
@@ -333,8 +297,11 @@ impl Peers {
     pub fn peer_clock_skew_ms(&self, node: NodeId, monotonic_us: u64) -> Option<i64> {
         let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
         let peer = self.by_node.get(&node).filter(|peer| peer.has_clock())?;
+        let skew_ms = peer.clock.offset_ms().wrapping_sub(offset);
+        // Late heartbeats make a clock look slow, by at most the round trip.
+        let error_ms = (peer.transits.round_trip_us() / 1000) as i64;
         (self.phi(peer, monotonic_us) < PHI_MAX)
-            .then(|| peer.clock.offset_ms().wrapping_sub(offset))
+            .then(|| skew_ms.max(skew_ms.saturating_add(error_ms).min(0)))
     }
 
     fn clock_samples(&self, monotonic_us: u64, wall_ms: u64, member_count: usize) -> Samples {
@@ -422,14 +389,12 @@ impl Peer {
             overtaken_us: None,
             clock: PeerClock::default(),
             is_member: false,
-            min_transit_us: [i64::MAX; 2],
-            window_end_us: 0,
-            window_sample_count: 0,
+            transits: Transits::default(),
         }
     }
 
     /// Returns true once a heartbeat has supplied a reading of the peer's clocks.
     fn has_clock(&self) -> bool {
-        self.min_transit_us != [i64::MAX; 2]
+        self.transits.inbound_us().is_some()
     }
 }

@@ -5,7 +5,7 @@ use super::io::Io;
 use crate::base::coding::put_postcard;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::ClusterVersion;
-use crate::membership::{Heartbeat, LoadReport};
+use crate::membership::{Echo, Heartbeat, LoadReport};
 use crate::protocol::put_envelope;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,8 @@ pub(super) enum Control {
     Deltas(Deltas),
     /// Requests the whole cluster state, because the deltas did not apply.
     NeedsState,
+    /// A heartbeat from which the recipient learns the round trip. Requires `Feature::RoundTrips`.
+    HeartbeatWithEcho(Heartbeat, Option<LoadReport>, Echo),
 }
 
 // The flags in the byte after a heartbeat. 0.1.0 neither sends nor reads it.

@@ -109,9 +109,11 @@ impl Liveness {
             named: identity.last_dot(),
         };
         let load = self.loads.get(self.node).filter(|_| self.peers.supports(to, Feature::Probes));
-        let control = match load {
-            Some(load) => Control::HeartbeatWithLoad(heartbeat, load),
-            None => Control::Heartbeat(heartbeat),
+        let echo = self.peers.echo(to).filter(|_| self.peers.supports(to, Feature::RoundTrips));
+        let control = match (load, echo) {
+            (_, Some(echo)) => Control::HeartbeatWithEcho(heartbeat, load, echo),
+            (Some(load), None) => Control::HeartbeatWithLoad(heartbeat, load),
+            (None, None) => Control::Heartbeat(heartbeat),
         };
         let mut message = control.encode(cluster.epoch());
         self.peers.put_trailer(&mut message);

@@ -18,7 +18,7 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::into_map::IntoMap;
 use crate::cluster::{Cluster, Feature};
-use crate::membership::{HEARTBEAT_US, Heartbeat, NodeLoad, Peers};
+use crate::membership::{Echo, HEARTBEAT_US, Heartbeat, LoadReport, NodeLoad, Peers};
 use crate::protocol::{DirectReads, Engine, Now, Output, Outputs, Ticket};
 use crate::request::RequestError;
 use crate::storage::StoreResult;
@@ -337,10 +337,12 @@ impl Node {
         let Ok((control, trailer)) = postcard::take_from_bytes::<Control>(body) else { return };
         let (io, cluster) = (&mut self.host.io, &self.cluster);
         match control {
-            Control::Heartbeat(heartbeat) => self.on_heartbeat(from, epoch, heartbeat, trailer),
+            Control::Heartbeat(it) => self.on_heartbeat(from, epoch, (it, None, None), trailer),
             Control::HeartbeatWithLoad(heartbeat, load) => {
-                self.liveness.record_load(cluster, load);
-                self.on_heartbeat(from, epoch, heartbeat, trailer);
+                self.on_heartbeat(from, epoch, (heartbeat, Some(load), None), trailer);
+            }
+            Control::HeartbeatWithEcho(heartbeat, load, echo) => {
+                self.on_heartbeat(from, epoch, (heartbeat, load, Some(echo)), trailer);
             }
             Control::Gossip(packet) => self.liveness.on_gossip(io, cluster, &packet),
             Control::Behind => self.update_peer(from, epoch),
@@ -360,7 +362,16 @@ impl Node {
         }
     }
 
-    fn on_heartbeat(&mut self, from: NodeId, epoch: Epoch, heartbeat: Heartbeat, trailer: &[u8]) {
+    fn on_heartbeat(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        (heartbeat, load, echo): (Heartbeat, Option<LoadReport>, Option<Echo>),
+        trailer: &[u8],
+    ) {
+        if let Some(load) = load {
+            self.liveness.record_load(&self.cluster, load);
+        }
         // The sender repeats its probe until this node can answer it.
         if !self.host.has_started()
             || self.liveness.peers.is_outdated(from, self.host.io.now.steady_us, &heartbeat)
@@ -370,6 +381,9 @@ impl Node {
         let EngineHost { io, identity, counter_history, .. } = &mut self.host;
         if self.liveness.on_heartbeat(io, &self.cluster, identity, from, (heartbeat, trailer)) {
             self.shards.request_view();
+        }
+        if let Some(echo) = echo {
+            self.liveness.peers.record_echo(from, identity.process(), echo);
         }
         // `named` is the last dot (write id) that the sender has assigned.
         if let Some(dot) = heartbeat.named.filter(|dot| dot.incarnation.node == from) {

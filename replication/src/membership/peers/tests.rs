@@ -139,6 +139,21 @@ fn message_delay_excludes_clock_offset() {
 }
 
 #[test]
+fn round_trip_needs_an_echo_between_the_current_processes() {
+    // The clock of the peer is 9 s ahead. Its heartbeats take 300 ms, and those to it 100 ms.
+    let (mut peers, mut remote) = (Peers::default(), Peers::default());
+    remote.record_heartbeat(NodeId(1), 9_100_000, Heartbeat { birth: 5, ..heartbeat(0, 0) });
+    peers.record_heartbeat(PEER, 400_000, heartbeat(0, 9_100_000));
+    let echo = remote.echo(NodeId(1)).unwrap();
+    peers.record_echo(PEER, 6, echo);
+    assert_eq!(peers.round_trip_us(PEER), 0, "this node has restarted");
+    peers.record_echo(PEER, 5, echo);
+    assert_eq!(peers.round_trip_us(PEER), 400_000);
+    peers.record_heartbeat(PEER, 20_000_000, Heartbeat { birth: 2, ..heartbeat(0, 0) });
+    assert_eq!(peers.round_trip_us(PEER), 0, "the peer has restarted");
+}
+
+#[test]
 fn queued_heartbeats_are_not_reported_as_skew() {
     let mut peers = Peers::default();
     let others = [PEER, NodeId(3)];

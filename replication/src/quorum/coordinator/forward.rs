@@ -373,9 +373,12 @@ impl ForwardFilter {
         }
         // The sender may have given up on a late message and tried another replica.
         let delay_us = cx.peers.delay_us(from, incarnation, cx.now.steady_us, sent_us)?;
-        if delay_us > LATE_THRESHOLD_US {
-            let delay_ms = u32::try_from(delay_us / 1000).unwrap_or(u32::MAX);
-            write.age_ms = Some(write.age_ms.unwrap_or(0).saturating_add(delay_ms));
+        if delay_us > LATE_THRESHOLD_US || write.age_ms.is_some() {
+            // A retry that looks too young can be applied twice. In a lasting backlog, `delay_us`
+            // is small, because the heartbeats are as late as the write.
+            let transit_us = delay_us.saturating_add(cx.peers.round_trip_us(from));
+            let transit_ms = u32::try_from(transit_us / 1000).unwrap_or(u32::MAX);
+            write.age_ms = Some(write.age_ms.unwrap_or(0).saturating_add(transit_ms));
         }
         Some(write.check().map(|()| write))
     }

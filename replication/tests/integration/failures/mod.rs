@@ -2,6 +2,7 @@
 //! arrives after a restart or a store that fails at a specific step. Each test drives a
 //! `TestCluster` step by step.
 
+mod backlogs;
 mod contexts;
 mod half_alive;
 pub(crate) mod helpers;
