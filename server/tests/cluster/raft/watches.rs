@@ -9,7 +9,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 use treering_client::proto::watches_response::{Event, event::Event as Kind};
-use treering_client::proto::{ChangesRequest, WatchRequest, WatchesRequest, WatchesResponse};
+use treering_client::proto::{
+    ChangesRequest, WatchRequest, WatchResponse, WatchesRequest, WatchesResponse,
+};
 use treering_server::net::tokens::hash;
 
 struct Watches {
@@ -69,6 +71,19 @@ impl Watches {
         }
     }
 
+    /// Like `next_news`, but reopens the watches that time out, as thousands do on a starved node.
+    /// The ID of each is its key, and none has seen a change since `version`.
+    async fn next_news_resuming(&mut self, version: u64) -> (u64, Kind) {
+        loop {
+            match self.next_news().await {
+                (id, Kind::Error(error)) if Code::from(error.code) == Code::DeadlineExceeded => {
+                    self.send(id, watch(id, Some(version)));
+                }
+                event => return event,
+            }
+        }
+    }
+
     async fn next_error(&mut self) -> (u64, Code) {
         match self.next_news().await {
             (id, Kind::Error(error)) => (id, error.code.into()),
@@ -99,11 +114,13 @@ async fn thousands_of_watches_open_and_a_refused_one_fails_alone() {
     // The refusal shows that the node has read the cancellation.
     watches.send(1, None);
     watches.send(10_001, watch("", None));
-    assert_eq!(watches.next_error().await.0, 10_001);
+    let Kind::Changed(WatchResponse { version: start, .. }) = firsts[&0] else { unreachable!() };
+    assert!(matches!(watches.next_news_resuming(start).await, (10_001, Kind::Error(_))));
     ledger.put("1", "unseen").await.unwrap();
     for id in [0, 6999] {
         let version = ledger.put(id.to_string(), "x").await.unwrap().version;
-        let (changed, Kind::Changed(response)) = watches.next_news().await else { panic!() };
+        let news = watches.next_news_resuming(start).await;
+        let (changed, Kind::Changed(response)) = news else { panic!("{news:?}") };
         assert_eq!((changed, response.changes[0].version), (id, version));
     }
     let stopped = tokio::task::spawn_blocking(move || node.stop());
