@@ -5,7 +5,9 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::coding::{put_varint, take_varint};
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand, RAFT, Settings};
+use treering_replication::cluster::{
+    ChangeRetention, ClusterVersion, Command, FeatureCommand, RAFT, Settings,
+};
 use treering_replication::membership::HEARTBEAT_US;
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{
@@ -185,6 +187,8 @@ pub(crate) fn history(engine: &str, mut observe: impl FnMut(&TestCluster)) -> Te
     let mut leaving = cluster.cluster.node(replicas[0]).expect("the node exists").clone();
     leaving.weight = 0;
     cluster.command(&Command::ChangeNode(leaving));
+    // The history contains the messages from before and after the upgrade is finalized.
+    cluster.cluster.raise(ClusterVersion::NEWEST);
     cluster.broadcast_state();
     run(&mut cluster, 30_000_000);
     observe(&cluster);

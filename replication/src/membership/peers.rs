@@ -231,7 +231,8 @@ impl Peers {
         let local_offset_ms = (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64);
         let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
         let reachable = reachable.filter(|peer| peer.has_clock());
-        let offsets = reachable.map(|peer| peer.clock.offset_ms().wrapping_sub(local_offset_ms));
+        let offsets =
+            reachable.map(|peer| peer.offset_ms(local_offset_ms).wrapping_sub(local_offset_ms));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         let (low, high) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
@@ -297,20 +298,18 @@ impl Peers {
     pub fn peer_clock_skew_ms(&self, node: NodeId, monotonic_us: u64) -> Option<i64> {
         let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
         let peer = self.by_node.get(&node).filter(|peer| peer.has_clock())?;
-        let skew_ms = peer.clock.offset_ms().wrapping_sub(offset);
-        // Late heartbeats make a clock look slow, by at most the round trip.
-        let error_ms = (peer.transits.round_trip_us() / 1000) as i64;
         (self.phi(peer, monotonic_us) < PHI_MAX)
-            .then(|| skew_ms.max(skew_ms.saturating_add(error_ms).min(0)))
+            .then(|| peer.offset_ms(offset).wrapping_sub(offset))
     }
 
     fn clock_samples(&self, monotonic_us: u64, wall_ms: u64, member_count: usize) -> Samples {
-        let clocks = vec![offset_ms(monotonic_us, wall_ms)];
+        let local_offset_ms = offset_ms(monotonic_us, wall_ms);
+        let clocks = vec![local_offset_ms];
         let mut samples = Samples { clocks, node_count: member_count + 1, ..Samples::default() };
         let members = self.by_node.values().filter(|peer| peer.is_member);
         for peer in members.filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX) {
             if peer.has_clock() {
-                samples.clocks.push(peer.clock.offset_ms());
+                samples.clocks.push(peer.offset_ms(local_offset_ms));
                 samples.confirmed.extend(peer.clock.confirmed_offset_ms());
             } else {
                 samples.is_incomplete = true;
@@ -339,7 +338,8 @@ impl Peers {
         }
         let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
         let agrees = |peer: &&Peer| {
-            peer.has_clock() && peer.clock.offset_ms().abs_diff(local_offset_ms) <= SKEW_MAX_MS
+            peer.has_clock()
+                && peer.offset_ms(local_offset_ms).abs_diff(local_offset_ms) <= SKEW_MAX_MS
         };
         let (mut clock_count, mut agreeing_count) = (1, 1);
         for peer in reachable {
@@ -391,6 +391,14 @@ impl Peer {
             is_member: false,
             transits: Transits::default(),
         }
+    }
+
+    /// Returns the offset of the peer's wall clock. Late heartbeats make that clock look slow, by
+    /// at most the round trip, so the result is the possible offset nearest to `expected_ms`.
+    fn offset_ms(&self, expected_ms: i64) -> i64 {
+        let error_ms = self.transits.round_trip_us().unwrap_or(0) / 1000;
+        let measured_ms = self.clock.offset_ms();
+        expected_ms.clamp(measured_ms, measured_ms.saturating_add_unsigned(error_ms))
     }
 
     /// Returns true once a heartbeat has supplied a reading of the peer's clocks.

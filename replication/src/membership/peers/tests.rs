@@ -146,11 +146,11 @@ fn round_trip_needs_an_echo_between_the_current_processes() {
     peers.record_heartbeat(PEER, 400_000, heartbeat(0, 9_100_000));
     let echo = remote.echo(NodeId(1)).unwrap();
     peers.record_echo(PEER, 6, echo);
-    assert_eq!(peers.round_trip_us(PEER), 0, "this node has restarted");
+    assert_eq!(peers.round_trip_us(PEER), None, "this node has restarted");
     peers.record_echo(PEER, 5, echo);
-    assert_eq!(peers.round_trip_us(PEER), 400_000);
+    assert_eq!(peers.round_trip_us(PEER), Some(400_000));
     peers.record_heartbeat(PEER, 20_000_000, Heartbeat { birth: 2, ..heartbeat(0, 0) });
-    assert_eq!(peers.round_trip_us(PEER), 0, "the peer has restarted");
+    assert_eq!(peers.round_trip_us(PEER), None, "the peer has restarted");
 }
 
 #[test]

@@ -55,11 +55,10 @@ impl Transits {
         self.inbound_us.into_iter().flatten().min()
     }
 
-    /// Returns the shortest recent round trip, or 0 if the peer has sent no [`Echo`].
-    pub(super) fn round_trip_us(&self) -> u64 {
-        let transits = self.inbound_us().zip(self.outbound_us);
-        // The sum is negative for a few seconds after one of the clocks was suspended.
-        transits.map_or(0, |(one, other)| one.saturating_add(other).max(0).unsigned_abs())
+    /// Returns the shortest recent round trip, or `None` before the peer's first [`Echo`].
+    pub(super) fn round_trip_us(&self) -> Option<u64> {
+        // The sum is too small for a few seconds after one of the clocks was suspended.
+        Some(self.inbound_us()?.saturating_add(self.outbound_us?).max(0).unsigned_abs())
     }
 }
 
@@ -82,10 +81,10 @@ impl Peers {
         Some(delay_us.max(0).unsigned_abs())
     }
 
-    /// Returns the shortest recent round trip to `node`, or 0 if it is unknown. The fastest recent
-    /// heartbeat of `node` was in transit for at most this long.
-    pub(crate) fn round_trip_us(&self, node: NodeId) -> u64 {
-        self.by_node.get(&node).map_or(0, |peer| peer.transits.round_trip_us())
+    /// Returns the shortest recent round trip to `node`, if it is known. It bounds the latency of
+    /// the fastest recent heartbeat, which [`Peers::delay_us`] leaves out.
+    pub(crate) fn round_trip_us(&self, node: NodeId) -> Option<u64> {
+        self.by_node.get(&node)?.transits.round_trip_us()
     }
 
     /// Returns the echo for the next heartbeat to `node`, or `None` before the first one from it.

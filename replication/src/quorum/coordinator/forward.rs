@@ -361,7 +361,13 @@ impl ForwardFilter {
         forwarded: ForwardedWrite,
     ) -> Option<Result<Write, RequestError>> {
         let ForwardedWrite {
-            from, id, incarnation, sent_us, mut write, receiver_incarnation, ..
+            from,
+            id,
+            incarnation,
+            sent_us,
+            mut write,
+            receiver_incarnation,
+            actor,
         } = forwarded;
         let window = self.windows.entry((from, shard_of_id(id))).or_insert_with(ReplayWindow::new);
         if !window.accept(incarnation, id) && !planted(Bug::DuplicateCoordinated) {
@@ -373,10 +379,16 @@ impl ForwardFilter {
         }
         // The sender may have given up on a late message and tried another replica.
         let delay_us = cx.peers.delay_us(from, incarnation, cx.now.steady_us, sent_us)?;
-        if delay_us > LATE_THRESHOLD_US || write.age_ms.is_some() {
-            // A retry that looks too young can be applied twice. In a lasting backlog, `delay_us`
-            // is small, because the heartbeats are as late as the write.
-            let transit_us = delay_us.saturating_add(cx.peers.round_trip_us(from));
+        // In a lasting backlog, `delay_us` is small, because the heartbeats are as late.
+        let round_trip_us = cx.peers.round_trip_us(from);
+        let transit_us = delay_us.saturating_add(round_trip_us.unwrap_or(0));
+        // A sloppy write replaces the values that are older than it, so it needs its true age too.
+        let is_old_sloppy = actor != Actor::Strict && transit_us > ATTEMPT_TIMEOUT_US;
+        if delay_us > LATE_THRESHOLD_US || is_old_sloppy || write.age_ms.is_some() {
+            // A retry that looks too young can be applied twice.
+            if round_trip_us.is_none() && cx.peers.supports(from, Feature::RoundTrips) {
+                return None;
+            }
             let transit_ms = u32::try_from(transit_us / 1000).unwrap_or(u32::MAX);
             write.age_ms = Some(write.age_ms.unwrap_or(0).saturating_add(transit_ms));
         }
