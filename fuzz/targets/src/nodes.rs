@@ -187,8 +187,6 @@ pub(crate) fn history(engine: &str, mut observe: impl FnMut(&TestCluster)) -> Te
     let mut leaving = cluster.cluster.node(replicas[0]).expect("the node exists").clone();
     leaving.weight = 0;
     cluster.command(&Command::ChangeNode(leaving));
-    // The history contains the messages from before and after the upgrade is finalized.
-    cluster.cluster.raise(ClusterVersion::NEWEST);
     cluster.broadcast_state();
     run(&mut cluster, 30_000_000);
     observe(&cluster);
@@ -209,15 +207,28 @@ fn split_history(engine: &str) -> TestCluster {
     cluster
 }
 
-/// Returns one message of each kind that a [`history`] or a split sends for `keyspace`, as its
-/// route and body.
+/// Returns a cluster that has exchanged heartbeats at the newest version.
+fn upgrade_history(engine: &str) -> TestCluster {
+    let mut cluster = cluster(engine);
+    cluster.cluster.raise(ClusterVersion::NEWEST);
+    cluster.broadcast_state();
+    cluster.advance_time(2 * HEARTBEAT_US);
+    cluster
+}
+
+/// Returns one message of each kind that a [`history`], a split or an upgrade sends for `keyspace`,
+/// as its route and body.
 pub(crate) fn messages<Kind: Ord>(
     engine: &str,
     keyspace: KeyspaceId,
     kind_of: impl Fn(&[u8]) -> Kind,
 ) -> Vec<Vec<u8>> {
     let mut messages = BTreeMap::new();
-    let histories = [(0, history(engine, |_| {})), (DURING_SPLIT, split_history(engine))];
+    let histories = [
+        (0, history(engine, |_| {})),
+        (DURING_SPLIT, split_history(engine)),
+        (0, upgrade_history(engine)),
+    ];
     let sent = histories.into_iter().flat_map(|(flag, cluster)| {
         cluster.sent.into_iter().flatten().map(move |sent| (flag, sent))
     });
