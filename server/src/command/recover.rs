@@ -75,10 +75,10 @@ impl RecoverCommand {
             true => output::print_json(&plan_json(&plan, "recovered"))?,
             false => output::print(result_text(&plan))?,
         }
-        // The recovery has succeeded, even if the status is not available.
+        // Without a status, the recovery has still succeeded, and an archive may be running.
         if !plan.keeps_metadata
-            && let Ok(status) = target.status(StatusRequest::default()).await
-            && status.archive.is_some_and(|it| it.is_running)
+            && (target.status(StatusRequest::default()).await.ok())
+                .is_none_or(|status| status.archive.is_some_and(|it| it.is_running))
         {
             output::print_stderr(ARCHIVE_NOTE);
         }

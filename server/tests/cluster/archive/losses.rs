@@ -86,6 +86,8 @@ fn recovery_page_replaces_only_stale_values_and_resumes_the_archive() {
         ok(&survivor, &format!("scan -k {name} --level all --keys-only"));
     }
     first.cli_ok(&target.start(SCHEDULE));
+    // The other 2 nodes are a majority, so the survivor may not know of the archive yet.
+    wait_for_value(|| ok(&survivor, "status"), |status| status.contains(": running"));
     survivor.kill();
     names.iter().for_each(|name| put_random(&first, name, 0..128, 16));
     let points = names.map(|name| {
