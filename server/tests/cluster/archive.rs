@@ -1,7 +1,6 @@
 //! Continuous backup: `treering archive`, and restores to a point in time.
 
 mod access;
-mod bank;
 mod long;
 mod losses;
 mod quorum;

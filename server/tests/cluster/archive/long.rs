@@ -1,4 +1,7 @@
-//! The size of an incremental backup. `TREERING_BACKUP_MB` sets the amount of data.
+//! The tests of the archive that take minutes. `TREERING_BACKUP_MB` sets the amount of data of the
+//! incremental backup.
+
+mod bank;
 
 use super::*;
 use std::collections::BTreeSet;

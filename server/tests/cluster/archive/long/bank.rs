@@ -141,7 +141,7 @@ fn check_restore(target: &Target, node: &NodeProcess, history: &[Transfer], at_m
 }
 
 #[test]
-#[ignore = "ci"]
+#[ignore = "long"]
 fn restores_to_random_times_match_the_history_despite_kills_splits_a_join_and_an_outage() {
     let _turn = crate::overlap::take_busy_turn();
     let Some(mut s3) = S3Server::start() else { return };
