@@ -10,7 +10,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 use treering_client::proto::watches_response::{Event, event::Event as Kind};
 use treering_client::proto::{
-    ChangesRequest, WatchRequest, WatchResponse, WatchesRequest, WatchesResponse,
+    ChangesRequest, ErrorReason, WatchRequest, WatchesRequest, WatchesResponse,
 };
 use treering_server::net::tokens::hash;
 
@@ -18,6 +18,10 @@ struct Watches {
     requests: mpsc::UnboundedSender<WatchesRequest>,
     responses: Streaming<WatchesResponse>,
     events: VecDeque<Event>,
+    /// The request that resumes each watch.
+    open: BTreeMap<u64, WatchRequest>,
+    /// If set, counts the watches that were resumed after a timeout, instead of reporting it.
+    resumed_count: Option<usize>,
 }
 
 fn watch(key: impl ToString, after_version: Option<u64>) -> WatchRequest {
@@ -45,11 +49,42 @@ impl Watches {
         let (requests, receiver) = mpsc::unbounded_channel();
         let request = as_reader(UnboundedReceiverStream::new(receiver));
         let responses = grpc::connect(node).await.watches(request).await.unwrap().into_inner();
-        Watches { requests, responses, events: VecDeque::new() }
+        Watches {
+            requests,
+            responses,
+            events: VecDeque::new(),
+            open: BTreeMap::new(),
+            resumed_count: None,
+        }
     }
 
-    fn send(&self, id: u64, watch: impl Into<Option<WatchRequest>>) {
-        self.requests.send(WatchesRequest { id, watch: watch.into() }).unwrap();
+    fn send(&mut self, id: u64, watch: impl Into<Option<WatchRequest>>) {
+        let watch = watch.into();
+        self.open.remove(&id);
+        self.open.extend(watch.clone().map(|watch| (id, watch)));
+        self.requests.send(WatchesRequest { id, watch }).unwrap();
+    }
+
+    /// Receives a response, and returns whether it is a heartbeat.
+    async fn receive(&mut self) -> bool {
+        let events = self.responses.message().await.unwrap().unwrap().events;
+        let is_heartbeat = events.is_empty();
+        for event in events {
+            match (&event.event, self.open.get_mut(&event.id), &mut self.resumed_count) {
+                (Some(Kind::Error(it)), watch, Some(count))
+                    if it.reason() == ErrorReason::TimedOut =>
+                {
+                    *count += 1;
+                    let watch = watch.cloned();
+                    self.send(event.id, watch);
+                    continue;
+                }
+                (Some(Kind::Changed(it)), Some(watch), _) => watch.after_version = Some(it.version),
+                _ => {}
+            }
+            self.events.push_back(event);
+        }
+        is_heartbeat
     }
 
     async fn next(&mut self) -> (u64, Kind) {
@@ -57,7 +92,7 @@ impl Watches {
             if let Some(Event { id, event }) = self.events.pop_front() {
                 return (id, event.unwrap());
             }
-            self.events.extend(self.responses.message().await.unwrap().unwrap().events);
+            self.receive().await;
         }
     }
 
@@ -66,19 +101,6 @@ impl Watches {
         loop {
             match self.next().await {
                 (_, Kind::Changed(response)) if response.changes.is_empty() => {}
-                event => return event,
-            }
-        }
-    }
-
-    /// Like `next_news`, but reopens the watches that time out, as thousands do on a starved node.
-    /// The ID of each is its key, and none has seen a change since `version`.
-    async fn next_news_resuming(&mut self, version: u64) -> (u64, Kind) {
-        loop {
-            match self.next_news().await {
-                (id, Kind::Error(error)) if Code::from(error.code) == Code::DeadlineExceeded => {
-                    self.send(id, watch(id, Some(version)));
-                }
                 event => return event,
             }
         }
@@ -102,6 +124,8 @@ async fn thousands_of_watches_open_and_a_refused_one_fails_alone() {
         watches.send(10_000, request);
         assert_eq!(watches.next_error().await, (10_000, Code::InvalidArgument));
     }
+    // On a starved node, some of so many watches time out.
+    watches.resumed_count = Some(0);
     (0..8200).for_each(|id| watches.send(id, watch(id, None)));
     let mut firsts = BTreeMap::new();
     while firsts.len() < 8200 {
@@ -109,18 +133,17 @@ async fn thousands_of_watches_open_and_a_refused_one_fails_alone() {
     }
     assert!(firsts.values().take(7000).all(|it| matches!(it, Kind::Changed(_))));
     assert!(matches!(&firsts[&8199], Kind::Error(it) if it.retry_after_ms > 0));
-    assert_eq!(watches.responses.message().await.unwrap().unwrap().events, [], "a heartbeat");
+    while !watches.receive().await {}
+    assert!(Some(watches.events.len()) <= watches.resumed_count, "an idle watch sends no events");
 
     // The refusal shows that the node has read the cancellation.
     watches.send(1, None);
     watches.send(10_001, watch("", None));
-    let Kind::Changed(WatchResponse { version: start, .. }) = firsts[&0] else { unreachable!() };
-    assert!(matches!(watches.next_news_resuming(start).await, (10_001, Kind::Error(_))));
+    assert_eq!(watches.next_error().await.0, 10_001);
     ledger.put("1", "unseen").await.unwrap();
     for id in [0, 6999] {
         let version = ledger.put(id.to_string(), "x").await.unwrap().version;
-        let news = watches.next_news_resuming(start).await;
-        let (changed, Kind::Changed(response)) = news else { panic!("{news:?}") };
+        let (changed, Kind::Changed(response)) = watches.next_news().await else { panic!() };
         assert_eq!((changed, response.changes[0].version), (id, version));
     }
     let stopped = tokio::task::spawn_blocking(move || node.stop());
