@@ -124,7 +124,7 @@ async fn thousands_of_watches_open_and_a_refused_one_fails_alone() {
         watches.send(10_000, request);
         assert_eq!(watches.next_error().await, (10_000, Code::InvalidArgument));
     }
-    // On a starved node, some of so many watches time out.
+    // Some of these watches time out if the node gets too little CPU time.
     watches.resumed_count = Some(0);
     (0..8200).for_each(|id| watches.send(id, watch(id, None)));
     let mut firsts = BTreeMap::new();
