@@ -76,10 +76,12 @@ fn check_state(state: Cluster) {
 }
 
 fn seeds() -> Vec<Vec<u8>> {
+    const HEARTBEAT_WITH_ECHO: u8 = 7;
     // The byte after the tag 1 is the variant of a postcard message.
     let quorum =
         nodes::messages("quorum", KEYSPACE, |body| (body[0], (body[0] == 1).then(|| body[1])));
     let control = nodes::messages("quorum", CONTROL, |body| body[0]);
+    assert!(control.iter().any(|it| it[1] == HEARTBEAT_WITH_ECHO), "no seed has an echo");
     let mut seeds = Vec::new();
     seeds.extend(quorum.iter().map(|message| [&[QUORUM_MESSAGE], &message[..]].concat()));
     seeds.extend(control.iter().map(|message| [&[CONTROL_MESSAGE], &message[..]].concat()));

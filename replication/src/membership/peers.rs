@@ -228,11 +228,10 @@ impl Peers {
     pub fn skew_ms(&self, monotonic_us: u64, wall_ms: u64) -> i64 {
         // Compare offsets from the monotonic clock, so that a jump of the local wall clock shows
         // immediately.
-        let local_offset_ms = (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64);
+        let local_offset_ms = offset_ms(monotonic_us, wall_ms);
         let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
         let reachable = reachable.filter(|peer| peer.has_clock());
-        let offsets =
-            reachable.map(|peer| peer.offset_ms(local_offset_ms).wrapping_sub(local_offset_ms));
+        let offsets = reachable.map(|peer| peer.skew_ms(local_offset_ms));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         let (low, high) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
@@ -298,8 +297,7 @@ impl Peers {
     pub fn peer_clock_skew_ms(&self, node: NodeId, monotonic_us: u64) -> Option<i64> {
         let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
         let peer = self.by_node.get(&node).filter(|peer| peer.has_clock())?;
-        (self.phi(peer, monotonic_us) < PHI_MAX)
-            .then(|| peer.offset_ms(offset).wrapping_sub(offset))
+        (self.phi(peer, monotonic_us) < PHI_MAX).then(|| peer.skew_ms(offset))
     }
 
     fn clock_samples(&self, monotonic_us: u64, wall_ms: u64, member_count: usize) -> Samples {
@@ -338,8 +336,7 @@ impl Peers {
         }
         let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
         let agrees = |peer: &&Peer| {
-            peer.has_clock()
-                && peer.offset_ms(local_offset_ms).abs_diff(local_offset_ms) <= SKEW_MAX_MS
+            peer.has_clock() && peer.skew_ms(local_offset_ms).unsigned_abs() <= SKEW_MAX_MS
         };
         let (mut clock_count, mut agreeing_count) = (1, 1);
         for peer in reachable {
@@ -399,6 +396,11 @@ impl Peer {
         let error_ms = self.transits.round_trip_us().unwrap_or(0) / 1000;
         let measured_ms = self.clock.offset_ms();
         expected_ms.clamp(measured_ms, measured_ms.saturating_add_unsigned(error_ms))
+    }
+
+    /// Returns how far the peer's wall clock is ahead of a clock with the offset `reference_ms`.
+    fn skew_ms(&self, reference_ms: i64) -> i64 {
+        self.offset_ms(reference_ms).wrapping_sub(reference_ms)
     }
 
     /// Returns true once a heartbeat has supplied a reading of the peer's clocks.

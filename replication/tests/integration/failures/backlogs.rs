@@ -32,8 +32,12 @@ fn contains((_, _, message): &Sent, text: &str) -> bool {
 impl Backlog {
     /// Delays the messages to the node at the position `to` from those at the positions `from`.
     fn new(from: &[usize], to: usize) -> Backlog {
+        Backlog::at_version(ClusterVersion::NEWEST, from, to)
+    }
+
+    fn at_version(version: ClusterVersion, from: &[usize], to: usize) -> Backlog {
         let mut mini = TestCluster::new(builtin_engine, 6);
-        mini.cluster.raise(ClusterVersion::NEWEST);
+        mini.cluster.raise(version);
         let keyspace = mini.create("quorum", 3, 1);
         let mut nodes = replica_ids(&mini, keyspace, 0);
         nodes.extend((1..=6).filter(|node| !nodes.contains(node)).collect::<Vec<_>>());
@@ -97,6 +101,19 @@ fn late_second_attempt_is_not_applied_again() {
         backlog.advance_time(2 * DELAY_US);
         backlog.assert_value("newer");
     }
+}
+
+#[test]
+fn late_second_attempt_is_dropped_until_the_round_trip_is_known() {
+    let mut backlog = Backlog::at_version(ClusterVersion::V3, &[SENDER], 1);
+    backlog.mini.cut.insert((backlog.nodes[0], backlog.nodes[SENDER]));
+    assert_eq!(backlog.forward("older", Level::Quorum, 500_000), [backlog.nodes[1]]);
+    // No heartbeat in the backlog has an echo.
+    backlog.mini.cluster.raise(ClusterVersion::NEWEST);
+    backlog.mini.broadcast_state();
+    backlog.overwrite("newer");
+    backlog.advance_time(2 * DELAY_US);
+    backlog.assert_value("newer");
 }
 
 #[test]

@@ -20,8 +20,9 @@ struct Watches {
     events: VecDeque<Event>,
     /// The request that resumes each watch.
     open: BTreeMap<u64, WatchRequest>,
-    /// If set, counts the watches that were resumed after a timeout, instead of reporting it.
-    resumed_count: Option<usize>,
+    /// Whether a watch that times out is resumed instead of reported.
+    resumes: bool,
+    resumed_count: usize,
 }
 
 fn watch(key: impl ToString, after_version: Option<u64>) -> WatchRequest {
@@ -54,7 +55,8 @@ impl Watches {
             responses,
             events: VecDeque::new(),
             open: BTreeMap::new(),
-            resumed_count: None,
+            resumes: false,
+            resumed_count: 0,
         }
     }
 
@@ -70,16 +72,16 @@ impl Watches {
         let events = self.responses.message().await.unwrap().unwrap().events;
         let is_heartbeat = events.is_empty();
         for event in events {
-            match (&event.event, self.open.get_mut(&event.id), &mut self.resumed_count) {
-                (Some(Kind::Error(it)), watch, Some(count))
-                    if it.reason() == ErrorReason::TimedOut =>
+            match (&event.event, self.open.get_mut(&event.id)) {
+                (Some(Kind::Error(it)), watch)
+                    if self.resumes && it.reason() == ErrorReason::TimedOut =>
                 {
-                    *count += 1;
+                    self.resumed_count += 1;
                     let watch = watch.cloned();
                     self.send(event.id, watch);
                     continue;
                 }
-                (Some(Kind::Changed(it)), Some(watch), _) => watch.after_version = Some(it.version),
+                (Some(Kind::Changed(it)), Some(watch)) => watch.after_version = Some(it.version),
                 _ => {}
             }
             self.events.push_back(event);
@@ -125,7 +127,7 @@ async fn thousands_of_watches_open_and_a_refused_one_fails_alone() {
         assert_eq!(watches.next_error().await, (10_000, Code::InvalidArgument));
     }
     // Some of these watches time out if the node gets too little CPU time.
-    watches.resumed_count = Some(0);
+    watches.resumes = true;
     (0..8200).for_each(|id| watches.send(id, watch(id, None)));
     let mut firsts = BTreeMap::new();
     while firsts.len() < 8200 {
@@ -134,7 +136,7 @@ async fn thousands_of_watches_open_and_a_refused_one_fails_alone() {
     assert!(firsts.values().take(7000).all(|it| matches!(it, Kind::Changed(_))));
     assert!(matches!(&firsts[&8199], Kind::Error(it) if it.retry_after_ms > 0));
     while !watches.receive().await {}
-    assert!(Some(watches.events.len()) <= watches.resumed_count, "an idle watch sends no events");
+    assert!(watches.events.len() <= watches.resumed_count, "an idle watch sends no events");
 
     // The refusal shows that the node has read the cancellation.
     watches.send(1, None);
