@@ -483,50 +483,12 @@ fn creating_a_keyspace_does_not_flush() {
     assert_contents(&common::open(&disk.after_kill(), &options()).unwrap());
 }
 
-#[test]
-#[ignore = "ci"]
-fn creating_a_keyspace_does_not_copy_the_others() {
-    assert_bounded("bytes allocated per create", 200, 16 << 10, |size| {
-        let db = open();
-        let mut names = (0..).map(|number: u64| number.to_string());
-        let mut create = || drop(db.create_keyspace(&names.next().unwrap(), Default::default()));
-        (0..size).for_each(|_| create());
-        median_allocation(create)
-    });
-}
-
 fn create_and_drop(db: &Db) -> Keyspace {
     let keyspace = db.create_keyspace("temporary", KeyspaceOptions::default()).unwrap();
     keyspace.put(b"key", b"value").unwrap();
     assert_eq!(keyspace.get(b"key").unwrap().unwrap(), b"value");
     db.drop_keyspace("temporary").unwrap();
     keyspace
-}
-
-#[test]
-#[ignore = "ci"]
-fn dropped_keyspaces_do_not_slow_down_later_ones() {
-    assert_flat("bytes allocated per create and drop", 200, |size| {
-        let db = open();
-        (0..size).for_each(|_| drop(create_and_drop(&db)));
-        median_allocation(|| drop(create_and_drop(&db)))
-    });
-}
-
-#[test]
-#[ignore = "ci"]
-fn dropped_keyspaces_take_no_space_in_the_manifest() {
-    assert_flat("manifest bytes after reopening", 200, |size| {
-        let disk = SimDisk::new(1);
-        let db = common::open(&disk, &options()).unwrap();
-        (0..size).for_each(|_| drop(create_and_drop(&db)));
-        drop(db);
-        let _db = common::open(&disk, &options()).unwrap();
-        let names = disk.list(Path::new("/db")).unwrap();
-        let manifests = names.iter().filter(|name| name.starts_with("MANIFEST"));
-        let open = |name| disk.open(&Path::new("/db").join(name), OpenMode::READ).unwrap();
-        manifests.map(|name| open(name).size().unwrap()).sum()
-    });
 }
 
 #[test]
@@ -563,4 +525,47 @@ fn keyspace_ids_outlast_the_keyspace_limit_and_are_never_reused() {
     assert_eq!(db.keyspace_names(), ["default", "kept"]);
     assert_eq!(db.keyspace("kept").unwrap().get(b"other").unwrap().unwrap(), b"kept");
     assert_eq!(create_and_drop(&db).id().0, last.id().0 + 1);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn dropped_keyspaces_take_no_space_in_the_manifest() {
+        assert_flat("manifest bytes after reopening", 200, |size| {
+            let disk = SimDisk::new(1);
+            let db = common::open(&disk, &options()).unwrap();
+            (0..size).for_each(|_| drop(create_and_drop(&db)));
+            drop(db);
+            let _db = common::open(&disk, &options()).unwrap();
+            let names = disk.list(Path::new("/db")).unwrap();
+            let manifests = names.iter().filter(|name| name.starts_with("MANIFEST"));
+            let open = |name| disk.open(&Path::new("/db").join(name), OpenMode::READ).unwrap();
+            manifests.map(|name| open(name).size().unwrap()).sum()
+        });
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn dropped_keyspaces_do_not_slow_down_later_ones() {
+        assert_flat("bytes allocated per create and drop", 200, |size| {
+            let db = open();
+            (0..size).for_each(|_| drop(create_and_drop(&db)));
+            median_allocation(|| drop(create_and_drop(&db)))
+        });
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn creating_a_keyspace_does_not_copy_the_others() {
+        assert_bounded("bytes allocated per create", 200, 16 << 10, |size| {
+            let db = open();
+            let mut names = (0..).map(|number: u64| number.to_string());
+            let mut create =
+                || drop(db.create_keyspace(&names.next().unwrap(), Default::default()));
+            (0..size).for_each(|_| create());
+            median_allocation(create)
+        });
+    }
 }

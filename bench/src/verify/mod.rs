@@ -354,13 +354,6 @@ mod tests {
         let list = "fillrandom,readwhilewriting";
         let report = run_and_verify(list, "--reads=20000", list, |_| {}).unwrap();
         assert!(report.checked.contains("writes of readwhilewriting"), "{}", report.checked);
-        let tamper = |engine: &Engine| {
-            let mut cursor = engine.cursor(&ReadOptions::default()).unwrap();
-            cursor.seek_to_first().unwrap();
-            engine.put(cursor.key(), b"other", &WriteOptions::new(false, false)).unwrap();
-        };
-        let error = run_and_verify(list, "--reads=2000", list, tamper).map(|_| ()).unwrap_err();
-        assert!(error.starts_with("1 keys differ from the closest expected state"), "{error}");
         let unknown =
             run_and_verify(list, "--reads=100", "fillrandom,readwhilewriting,overwrite", |_| {});
         assert!(unknown.is_err_and(|error| error.contains("readwhilewriting[N123]")));
@@ -404,5 +397,23 @@ mod tests {
         };
         let error = run_and_verify("fillrandom", "", "", tamper).map(|_| ()).unwrap_err();
         assert!(error.contains("does not match the flags"), "{error}");
+    }
+
+    mod long {
+        use super::*;
+
+        /// No prefix matches, so the search goes on to its limit.
+        #[test]
+        #[ignore = "long"]
+        fn detects_a_changed_entry_without_the_write_count() {
+            let list = "fillrandom,readwhilewriting";
+            let tamper = |engine: &Engine| {
+                let mut cursor = engine.cursor(&ReadOptions::default()).unwrap();
+                cursor.seek_to_first().unwrap();
+                engine.put(cursor.key(), b"other", &WriteOptions::new(false, false)).unwrap();
+            };
+            let error = run_and_verify(list, "--reads=2000", list, tamper).map(|_| ()).unwrap_err();
+            assert!(error.starts_with("1 keys differ from the closest expected state"), "{error}");
+        }
     }
 }

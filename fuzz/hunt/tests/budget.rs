@@ -23,11 +23,6 @@ fn run_with_ci_budget(name: &str) {
 }
 
 #[test]
-fn suite_02_crash_random() {
-    run_with_ci_budget("crash-random");
-}
-
-#[test]
 fn suite_03_power_cut() {
     run_with_ci_budget("power-cut");
 }
@@ -38,28 +33,8 @@ fn suite_04_kill() {
 }
 
 #[test]
-fn suite_18_sloppy_clusters() {
-    run_with_ci_budget("sloppy-clusters");
-}
-
-#[test]
-fn suite_19_raft_clusters() {
-    run_with_ci_budget("raft-clusters");
-}
-
-#[test]
-fn suite_21_rebuilding_clusters() {
-    run_with_ci_budget("rebuilding-clusters");
-}
-
-#[test]
 fn suite_17_soak() {
     run_with_ci_budget("soak");
-}
-
-#[test]
-fn suite_09_model() {
-    run_with_ci_budget("model");
 }
 
 #[test]
@@ -164,5 +139,35 @@ mod long {
             let run_result = run(suite, &budget, &());
             assert!(run_result.failures.is_empty(), "{:#?}", run_result.failures);
         }
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_09_model() {
+        run_with_ci_budget("model");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_02_crash_random() {
+        run_with_ci_budget("crash-random");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_19_raft_clusters() {
+        run_with_ci_budget("raft-clusters");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_18_sloppy_clusters() {
+        run_with_ci_budget("sloppy-clusters");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_21_rebuilding_clusters() {
+        run_with_ci_budget("rebuilding-clusters");
     }
 }

@@ -189,12 +189,6 @@ fn assert_keys_stay_within_limit(limit_bytes: usize, key_count: u64, key: impl F
 
 #[test]
 #[ignore = "ci"]
-fn tiny_entries_stay_within_limit() {
-    assert_keys_stay_within_limit(16 * MIB, 4_000_000, |number| number.to_be_bytes().to_vec());
-}
-
-#[test]
-#[ignore = "ci"]
 fn longest_keys_with_a_common_prefix_stay_within_limit() {
     let prefix = vec![b'k'; KEY_BYTES_MAX - 8];
     assert_keys_stay_within_limit(32 * MIB, 4000, |number| {
@@ -435,4 +429,14 @@ fn shared_resources_reject_what_would_exceed_their_limit() {
     open(&options).unwrap();
     options.write_buffer_bytes = Some(2 << 20);
     assert_eq!(invalid_option(open(&options).unwrap_err()), "write_buffer_bytes");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn tiny_entries_stay_within_limit() {
+        assert_keys_stay_within_limit(16 * MIB, 4_000_000, |number| number.to_be_bytes().to_vec());
+    }
 }

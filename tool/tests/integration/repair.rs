@@ -108,91 +108,6 @@ fn data_survives_loss_of_current_and_manifest() {
 }
 
 #[test]
-#[ignore = "ci"]
-fn range_tombstones_and_merge_operands_survive_loss_of_current() {
-    // Both are recovered with the manifest. Without a manifest, the plan warns that range
-    // tombstones are lost.
-    let mut fixture = Fixture::with_data(11);
-    let db = fixture.open();
-    let mut counter_options = common::keyspace_options();
-    counter_options.merge_operator = Some("counter".to_owned());
-    counter_options.ttl = Some(std::time::Duration::from_secs(1 << 30));
-    let counts = db.create_keyspace("counts", counter_options).unwrap();
-    let keys: Vec<Vec<u8>> = fixture.model["default"].keys().cloned().collect();
-    let (from, to) = (keys[keys.len() / 4].clone(), keys[keys.len() / 2].clone());
-    db.delete_range(&from[..]..&to[..]).unwrap();
-    fixture.model.get_mut("default").unwrap().retain(|key, _| *key < from || *key >= to);
-    for _ in 0..3 {
-        counts.merge(b"n", &2i64.to_le_bytes()).unwrap();
-        db.flush().unwrap();
-    }
-    let model = BTreeMap::from([(b"n".to_vec(), 6i64.to_le_bytes().to_vec())]);
-    fixture.model.insert("counts".to_owned(), model);
-    let unapplied_count = db.stats().keyspaces[0].range_deletes;
-    drop(counts);
-    db.close().unwrap();
-    assert!(unapplied_count > 0, "the range delete must still be unapplied");
-    let path = fixture.path();
-    assert!(run(0, &["manifest", path.to_str().unwrap()]).contains("delete range"));
-    fs::remove_file(path.join("CURRENT")).unwrap();
-    // Simulate the output of a compaction that was killed before its manifest edit.
-    write_table(&fixture, 90_000, &[(&keys[keys.len() / 8], 1, "never there")]);
-    let stdout = repair(&fixture);
-    assert!(!stdout.contains("range deletes"), "{stdout}");
-    assert!(fixture.contents() == fixture.model);
-    fixture.files(is_manifest).iter().for_each(|manifest| fs::remove_file(manifest).unwrap());
-    assert!(repair(&fixture).contains("range deletes"));
-}
-
-#[test]
-#[ignore = "ci"]
-fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
-    // Repair keeps an ingested table that a manifest describes. Without a manifest, it sets the
-    // file aside unchanged and prints how to restore it.
-    let mut fixture = Fixture::with_data(12);
-    let file = fixture.directory.path().join("made.sst");
-    let mut writer = SstFileWriter::create(&file, &common::keyspace_options()).unwrap();
-    // Use a separate keyspace, so that no compaction rewrites the file.
-    let mut ingested = BTreeMap::new();
-    for (key, value) in [(b"key".to_vec(), b"new".to_vec()), (b"kez".to_vec(), b"1".to_vec())] {
-        writer.put(&key, &value).unwrap();
-        ingested.insert(key, value);
-    }
-    fixture.model.insert("taken".to_owned(), ingested);
-    writer.finish().unwrap();
-    let db = fixture.open();
-    let keyspace = db.create_keyspace("taken", common::keyspace_options()).unwrap();
-    keyspace.ingest(&[&file], &IngestOptions::default()).unwrap();
-    drop(keyspace);
-    db.close().unwrap();
-    fs::remove_file(&file).unwrap();
-    let path = fixture.path();
-    let check = |fixture: &Fixture| run(0, &["check", fixture.path().to_str().unwrap()]);
-    check(&fixture);
-    fs::remove_file(path.join("CURRENT")).unwrap();
-    repair(&fixture);
-    check(&fixture);
-    assert!(fixture.contents() == fixture.model);
-
-    fixture.files(is_manifest).iter().for_each(|manifest| fs::remove_file(manifest).unwrap());
-    let stdout = repair(&fixture);
-    assert!(stdout.contains("ingest it again"), "{stdout}");
-    let lost_tables = files(&path.join("lost-2"), |name| name.ends_with(".sst"));
-    assert_eq!(lost_tables.len(), 1, "{stdout}");
-    let dump = run(0, &["table", lost_tables[0].to_str().unwrap(), "--entries"]);
-    assert!(dump.contains("external SST file") && dump.contains("kez"), "{dump}");
-    let db = fixture.open();
-    let keyspace = db.create_keyspace("taken", common::keyspace_options()).unwrap();
-    keyspace.ingest(&lost_tables, &IngestOptions::default()).unwrap();
-    drop(keyspace);
-    db.close().unwrap();
-    let ingested = fixture.model.remove("taken").unwrap();
-    let mut expected = with_recovered_names(&fixture.model);
-    expected.insert("taken".to_owned(), ingested);
-    assert!(fixture.contents() == expected);
-}
-
-#[test]
 fn large_batch_table_is_set_aside_without_a_manifest() {
     // A batch that bypasses the memtable has its sequence number only in the manifest. If that is
     // lost, older values must not silently shadow the batch.
@@ -791,4 +706,93 @@ fn the_output_of_an_interrupted_flush_does_not_cost_a_corrupt_table() {
     assert!(stdout.contains("loses 0 of") && !stdout.contains("range deletes"), "{stdout}");
     assert!(stdout.contains("900000.sst: the manifest does not list it"), "{stdout}");
     assert!(fixture.contents() == fixture.model);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
+        // Repair keeps an ingested table that a manifest describes. Without a manifest, it sets the
+        // file aside unchanged and prints how to restore it.
+        let mut fixture = Fixture::with_data(12);
+        let file = fixture.directory.path().join("made.sst");
+        let mut writer = SstFileWriter::create(&file, &common::keyspace_options()).unwrap();
+        // Use a separate keyspace, so that no compaction rewrites the file.
+        let mut ingested = BTreeMap::new();
+        for (key, value) in [(b"key".to_vec(), b"new".to_vec()), (b"kez".to_vec(), b"1".to_vec())] {
+            writer.put(&key, &value).unwrap();
+            ingested.insert(key, value);
+        }
+        fixture.model.insert("taken".to_owned(), ingested);
+        writer.finish().unwrap();
+        let db = fixture.open();
+        let keyspace = db.create_keyspace("taken", common::keyspace_options()).unwrap();
+        keyspace.ingest(&[&file], &IngestOptions::default()).unwrap();
+        drop(keyspace);
+        db.close().unwrap();
+        fs::remove_file(&file).unwrap();
+        let path = fixture.path();
+        let check = |fixture: &Fixture| run(0, &["check", fixture.path().to_str().unwrap()]);
+        check(&fixture);
+        fs::remove_file(path.join("CURRENT")).unwrap();
+        repair(&fixture);
+        check(&fixture);
+        assert!(fixture.contents() == fixture.model);
+
+        fixture.files(is_manifest).iter().for_each(|manifest| fs::remove_file(manifest).unwrap());
+        let stdout = repair(&fixture);
+        assert!(stdout.contains("ingest it again"), "{stdout}");
+        let lost_tables = files(&path.join("lost-2"), |name| name.ends_with(".sst"));
+        assert_eq!(lost_tables.len(), 1, "{stdout}");
+        let dump = run(0, &["table", lost_tables[0].to_str().unwrap(), "--entries"]);
+        assert!(dump.contains("external SST file") && dump.contains("kez"), "{dump}");
+        let db = fixture.open();
+        let keyspace = db.create_keyspace("taken", common::keyspace_options()).unwrap();
+        keyspace.ingest(&lost_tables, &IngestOptions::default()).unwrap();
+        drop(keyspace);
+        db.close().unwrap();
+        let ingested = fixture.model.remove("taken").unwrap();
+        let mut expected = with_recovered_names(&fixture.model);
+        expected.insert("taken".to_owned(), ingested);
+        assert!(fixture.contents() == expected);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn range_tombstones_and_merge_operands_survive_loss_of_current() {
+        // Both are recovered with the manifest. Without a manifest, the plan warns that range
+        // tombstones are lost.
+        let mut fixture = Fixture::with_data(11);
+        let db = fixture.open();
+        let mut counter_options = common::keyspace_options();
+        counter_options.merge_operator = Some("counter".to_owned());
+        counter_options.ttl = Some(std::time::Duration::from_secs(1 << 30));
+        let counts = db.create_keyspace("counts", counter_options).unwrap();
+        let keys: Vec<Vec<u8>> = fixture.model["default"].keys().cloned().collect();
+        let (from, to) = (keys[keys.len() / 4].clone(), keys[keys.len() / 2].clone());
+        db.delete_range(&from[..]..&to[..]).unwrap();
+        fixture.model.get_mut("default").unwrap().retain(|key, _| *key < from || *key >= to);
+        for _ in 0..3 {
+            counts.merge(b"n", &2i64.to_le_bytes()).unwrap();
+            db.flush().unwrap();
+        }
+        let model = BTreeMap::from([(b"n".to_vec(), 6i64.to_le_bytes().to_vec())]);
+        fixture.model.insert("counts".to_owned(), model);
+        let unapplied_count = db.stats().keyspaces[0].range_deletes;
+        drop(counts);
+        db.close().unwrap();
+        assert!(unapplied_count > 0, "the range delete must still be unapplied");
+        let path = fixture.path();
+        assert!(run(0, &["manifest", path.to_str().unwrap()]).contains("delete range"));
+        fs::remove_file(path.join("CURRENT")).unwrap();
+        // Simulate the output of a compaction that was killed before its manifest edit.
+        write_table(&fixture, 90_000, &[(&keys[keys.len() / 8], 1, "never there")]);
+        let stdout = repair(&fixture);
+        assert!(!stdout.contains("range deletes"), "{stdout}");
+        assert!(fixture.contents() == fixture.model);
+        fixture.files(is_manifest).iter().for_each(|manifest| fs::remove_file(manifest).unwrap());
+        assert!(repair(&fixture).contains("range deletes"));
+    }
 }

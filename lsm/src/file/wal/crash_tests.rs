@@ -184,76 +184,6 @@ fn after_recovery(oracle: &Oracle, next_sequence: u64, recovered: &Recovered) ->
 
 #[test]
 #[ignore = "ci"]
-fn random_workloads_survive_power_loss_and_kills() {
-    // A synced record survives power loss, an appended record survives kill -9, and the survivors
-    // are a prefix of the appends.
-    let (mut images, mut lost, mut torn, mut power_cuts) = (0, 0, 0, 0);
-    for seed in 0..140 {
-        let mut random = Random::new(seed);
-        let mut disk = new_disk(seed);
-        let mut oracle = Oracle::new();
-        for restart in 0..3 {
-            if random.one_in(4) {
-                forbid_maps(&disk, seed % 2 == 0);
-            }
-            let cuts_power = random.one_in(2);
-            if cuts_power {
-                disk.cut_power_at(disk.io_count() + random.below(60));
-            }
-            let steps = 20 + random.below(60) as u32;
-            let result = run_workload(&disk, &mut oracle, &mut random, steps);
-            // `run` can succeed despite power loss, if that hits a final call whose result is
-            // ignored (an unlink).
-            assert!(result.is_ok() || disk.power_is_cut(), "seed {seed}: {result:?}");
-            power_cuts += u32::from(disk.power_is_cut());
-            let mut survivor = None;
-            for model in LossModel::ALL {
-                for _ in 0..2 {
-                    let image = disk.after_power_cut(random.next_u64(), model);
-                    let checked = check_recovery(&image, &oracle, oracle.synced.max(oracle.first));
-                    let (next_sequence, recovered) = checked.unwrap_or_else(|error| {
-                        panic!("seed {seed} restart {restart} {model:?}: {error}")
-                    });
-                    let second_recovery = check_recovery(&image, &oracle, next_sequence).unwrap();
-                    assert_eq!(
-                        second_recovery,
-                        (next_sequence, recovered.clone()),
-                        "a second recovery gave a different result"
-                    );
-                    images += 1;
-                    lost += u32::from(next_sequence < oracle.appended);
-                    torn += u32::from(recovered.torn_tail);
-                    if survivor.is_none() || random.one_in(4) {
-                        survivor = Some((image, next_sequence, recovered));
-                    }
-                }
-            }
-            if !cuts_power {
-                let image = disk.after_kill();
-                let (next_sequence, recovered) =
-                    check_recovery(&image, &oracle, oracle.appended).unwrap();
-                images += 1;
-                if random.one_in(2) {
-                    survivor = Some((image, next_sequence, recovered));
-                }
-            }
-            let (image, next_sequence, recovered) = survivor.unwrap();
-            oracle = after_recovery(&oracle, next_sequence, &recovered);
-            disk = image;
-        }
-    }
-    println!(
-        "{images} images, {lost} lost unsynced records, {torn} torn tails, {power_cuts} power \
-         losses"
-    );
-    assert!(
-        images > 5000 && lost > 500 && torn > 100 && power_cuts > 50,
-        "too few faults were exercised"
-    );
-}
-
-#[test]
-#[ignore = "ci"]
 fn full_disk_neither_poisons_nor_loses_records() {
     // `NoSpace` never poisons the WAL, never loses an acknowledged record, and leaves no trace of a
     // rejected one.
@@ -511,4 +441,80 @@ fn forbid_maps(disk: &SimDisk, has_mirror: bool) {
         call == Call::Map || !has_mirror && call == Call::Write && path.ends_with("RING")
     };
     disk.fail_matching(is_forbidden, libc::EOPNOTSUPP, false);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn random_workloads_survive_power_loss_and_kills() {
+        // A synced record survives power loss, an appended record survives kill -9, and the
+        // survivors are a prefix of the appends.
+        let (mut images, mut lost, mut torn, mut power_cuts) = (0, 0, 0, 0);
+        for seed in 0..140 {
+            let mut random = Random::new(seed);
+            let mut disk = new_disk(seed);
+            let mut oracle = Oracle::new();
+            for restart in 0..3 {
+                if random.one_in(4) {
+                    forbid_maps(&disk, seed % 2 == 0);
+                }
+                let cuts_power = random.one_in(2);
+                if cuts_power {
+                    disk.cut_power_at(disk.io_count() + random.below(60));
+                }
+                let steps = 20 + random.below(60) as u32;
+                let result = run_workload(&disk, &mut oracle, &mut random, steps);
+                // `run` can succeed despite power loss, if that hits a final call whose result is
+                // ignored (an unlink).
+                assert!(result.is_ok() || disk.power_is_cut(), "seed {seed}: {result:?}");
+                power_cuts += u32::from(disk.power_is_cut());
+                let mut survivor = None;
+                for model in LossModel::ALL {
+                    for _ in 0..2 {
+                        let image = disk.after_power_cut(random.next_u64(), model);
+                        let checked =
+                            check_recovery(&image, &oracle, oracle.synced.max(oracle.first));
+                        let (next_sequence, recovered) = checked.unwrap_or_else(|error| {
+                            panic!("seed {seed} restart {restart} {model:?}: {error}")
+                        });
+                        let second_recovery =
+                            check_recovery(&image, &oracle, next_sequence).unwrap();
+                        assert_eq!(
+                            second_recovery,
+                            (next_sequence, recovered.clone()),
+                            "a second recovery gave a different result"
+                        );
+                        images += 1;
+                        lost += u32::from(next_sequence < oracle.appended);
+                        torn += u32::from(recovered.torn_tail);
+                        if survivor.is_none() || random.one_in(4) {
+                            survivor = Some((image, next_sequence, recovered));
+                        }
+                    }
+                }
+                if !cuts_power {
+                    let image = disk.after_kill();
+                    let (next_sequence, recovered) =
+                        check_recovery(&image, &oracle, oracle.appended).unwrap();
+                    images += 1;
+                    if random.one_in(2) {
+                        survivor = Some((image, next_sequence, recovered));
+                    }
+                }
+                let (image, next_sequence, recovered) = survivor.unwrap();
+                oracle = after_recovery(&oracle, next_sequence, &recovered);
+                disk = image;
+            }
+        }
+        println!(
+            "{images} images, {lost} lost unsynced records, {torn} torn tails, {power_cuts} power \
+             losses"
+        );
+        assert!(
+            images > 5000 && lost > 500 && torn > 100 && power_cuts > 50,
+            "too few faults were exercised"
+        );
+    }
 }

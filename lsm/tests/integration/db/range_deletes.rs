@@ -216,69 +216,6 @@ fn range_deletes_match_model() {
     assert!(max_range_tombstones > 20, "{max_range_tombstones}");
 }
 
-#[test]
-#[ignore = "ci"]
-fn range_deletes_survive_crashes_per_durability_mode() {
-    let mut lossy_recoveries = 0;
-    for seed in 0..40 {
-        let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let db = open(&disk, &tiny_options()).unwrap();
-        // Track the state after each write, and the index of the last synced state.
-        let (mut states, mut synced) = (vec![Map::new()], 0);
-        for number in 0..300u64 {
-            let mut state = states.last().unwrap().clone();
-            let sync = random.one_in(6);
-            let durability = Some(if sync { Durability::Sync } else { Durability::Buffered });
-            let options = WriteOptions { durability };
-            let keyspace = db.default_keyspace();
-            if random.one_in(5) {
-                let range = range(&mut random, 300);
-                let mut batch = WriteBatch::new();
-                batch.delete_range(keyspace, slices(&range)).unwrap();
-                batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
-                db.write(&batch, &options).unwrap();
-                apply_range_delete(&mut state, &range);
-            } else {
-                let key = key(&mut random, 300);
-                let value = vec![b'x'; random.below(300) as usize];
-                let mut batch = WriteBatch::new();
-                batch.put(keyspace, &key, &value).unwrap();
-                batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
-                db.write(&batch, &options).unwrap();
-                state.insert(key, value);
-            }
-            state.insert(b"mark".to_vec(), number.to_le_bytes().to_vec());
-            states.push(state);
-            if sync {
-                synced = states.len() - 1;
-            }
-            match random.below(12) {
-                0 => db.flush().unwrap(),
-                1..3 => drop(db.step().unwrap()),
-                _ => {}
-            }
-            if !random.one_in(20) {
-                continue;
-            }
-            for model in [LossModel::DropAll, LossModel::Random, LossModel::KeepPrefix] {
-                let image = disk.after_power_cut(seed * 1000 + number, model);
-                let recovered = contents(&open(&image, &tiny_options()).unwrap());
-                let survived = states.iter().rposition(|state| *state == recovered);
-                let survived = survived
-                    .unwrap_or_else(|| panic!("seed {seed}: the recovered state never existed"));
-                assert!(
-                    survived >= synced,
-                    "seed {seed}: {survived} writes survived, but {synced} were synced"
-                );
-                lossy_recoveries += u32::from(survived < states.len() - 1);
-            }
-            let recovered = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
-            assert_eq!(recovered, *states.last().unwrap(), "seed {seed}: after a kill");
-        }
-    }
-    assert!(lossy_recoveries > 50, "{lossy_recoveries}");
-}
-
 fn contents(db: &Db) -> Map {
     let range = db.default_keyspace().range(.., &ReadOptions::default()).unwrap();
     range.map(|entry| entry.unwrap()).map(|(key, value)| (key, value.to_vec())).collect()
@@ -614,4 +551,72 @@ fn covered_tables_are_dropped_after_snapshot_release() {
     db.wait_for_compactions().unwrap();
     let table_count: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
     assert_eq!(table_count, 0);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn range_deletes_survive_crashes_per_durability_mode() {
+        let mut lossy_recoveries = 0;
+        for seed in 0..40 {
+            let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
+            let db = open(&disk, &tiny_options()).unwrap();
+            // Track the state after each write, and the index of the last synced state.
+            let (mut states, mut synced) = (vec![Map::new()], 0);
+            for number in 0..300u64 {
+                let mut state = states.last().unwrap().clone();
+                let sync = random.one_in(6);
+                let durability = Some(if sync { Durability::Sync } else { Durability::Buffered });
+                let options = WriteOptions { durability };
+                let keyspace = db.default_keyspace();
+                if random.one_in(5) {
+                    let range = range(&mut random, 300);
+                    let mut batch = WriteBatch::new();
+                    batch.delete_range(keyspace, slices(&range)).unwrap();
+                    batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
+                    db.write(&batch, &options).unwrap();
+                    apply_range_delete(&mut state, &range);
+                } else {
+                    let key = key(&mut random, 300);
+                    let value = vec![b'x'; random.below(300) as usize];
+                    let mut batch = WriteBatch::new();
+                    batch.put(keyspace, &key, &value).unwrap();
+                    batch.put(keyspace, b"mark", &number.to_le_bytes()).unwrap();
+                    db.write(&batch, &options).unwrap();
+                    state.insert(key, value);
+                }
+                state.insert(b"mark".to_vec(), number.to_le_bytes().to_vec());
+                states.push(state);
+                if sync {
+                    synced = states.len() - 1;
+                }
+                match random.below(12) {
+                    0 => db.flush().unwrap(),
+                    1..3 => drop(db.step().unwrap()),
+                    _ => {}
+                }
+                if !random.one_in(20) {
+                    continue;
+                }
+                for model in [LossModel::DropAll, LossModel::Random, LossModel::KeepPrefix] {
+                    let image = disk.after_power_cut(seed * 1000 + number, model);
+                    let recovered = contents(&open(&image, &tiny_options()).unwrap());
+                    let survived = states.iter().rposition(|state| *state == recovered);
+                    let survived = survived.unwrap_or_else(|| {
+                        panic!("seed {seed}: the recovered state never existed")
+                    });
+                    assert!(
+                        survived >= synced,
+                        "seed {seed}: {survived} writes survived, but {synced} were synced"
+                    );
+                    lossy_recoveries += u32::from(survived < states.len() - 1);
+                }
+                let recovered = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
+                assert_eq!(recovered, *states.last().unwrap(), "seed {seed}: after a kill");
+            }
+        }
+        assert!(lossy_recoveries > 50, "{lossy_recoveries}");
+    }
 }

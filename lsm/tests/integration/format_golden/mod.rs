@@ -365,42 +365,6 @@ fn independent_reader_decodes_golden_v1() {
     assert!(decoded.wal.entries.iter().any(|entry| entry.keyspace == 2));
 }
 
-/// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, a blob
-/// file, the manifest or a change file.
-#[test]
-#[ignore = "ci"]
-fn independent_reader_checks_every_byte() {
-    for version in versions() {
-        let files = golden_files(&version);
-        let number = manifest::decode_current(&files["CURRENT"]);
-        let bytes = &files[&format!("MANIFEST-{number:06}")];
-        let read = |bytes: &[u8]| drop(manifest::decode(number, bytes));
-        let decoded_manifest = manifest::decode(number, bytes);
-        let mut flips = assert_every_flip_is_detected("MANIFEST", bytes, read);
-        for (id, (keyspace, _, info)) in &decoded_manifest.tables {
-            let read = |bytes: &[u8]| {
-                drop(table::decode(*keyspace, info, bytes, &mut TableCoverage::default()))
-            };
-            let name = format!("{id:06}.sst");
-            flips += assert_every_flip_is_detected(&name, &files[&name], read);
-        }
-        for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".chg")) {
-            let first = name.trim_end_matches(".chg").parse().unwrap();
-            let read = |bytes: &[u8]| {
-                changes::decode_change_file(first, bytes, &mut ChangeFileSummary::default())
-            };
-            flips += assert_every_flip_is_detected(name, bytes, read);
-        }
-        for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".blob")) {
-            let number = name.trim_end_matches(".blob").parse().unwrap();
-            let file_bytes = blob::size_without_parity(bytes);
-            let read = |bytes: &[u8]| drop(blob::decode_file(number, bytes, file_bytes));
-            flips += assert_every_flip_is_detected(name, bytes, read);
-        }
-        assert!(flips > 4000, "only {flips} bytes of {version} were flipped");
-    }
-}
-
 fn assert_every_flip_is_detected(name: &str, bytes: &[u8], read: impl Fn(&[u8])) -> usize {
     read(bytes);
     for offset in 0..bytes.len() {
@@ -693,4 +657,44 @@ fn independent_reader_decodes_a_partitioned_index() {
     assert!(decoded.tables.partitions > 10, "only {} index partitions", decoded.tables.partitions);
     assert_eq!(decoded.contents, engine_contents(&db));
     assert_eq!(decoded.contents.len(), 40);
+}
+
+mod long {
+    use super::*;
+
+    /// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, a blob
+    /// file, the manifest or a change file.
+    #[test]
+    #[ignore = "long"]
+    fn independent_reader_checks_every_byte() {
+        for version in versions() {
+            let files = golden_files(&version);
+            let number = manifest::decode_current(&files["CURRENT"]);
+            let bytes = &files[&format!("MANIFEST-{number:06}")];
+            let read = |bytes: &[u8]| drop(manifest::decode(number, bytes));
+            let decoded_manifest = manifest::decode(number, bytes);
+            let mut flips = assert_every_flip_is_detected("MANIFEST", bytes, read);
+            for (id, (keyspace, _, info)) in &decoded_manifest.tables {
+                let read = |bytes: &[u8]| {
+                    drop(table::decode(*keyspace, info, bytes, &mut TableCoverage::default()))
+                };
+                let name = format!("{id:06}.sst");
+                flips += assert_every_flip_is_detected(&name, &files[&name], read);
+            }
+            for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".chg")) {
+                let first = name.trim_end_matches(".chg").parse().unwrap();
+                let read = |bytes: &[u8]| {
+                    changes::decode_change_file(first, bytes, &mut ChangeFileSummary::default())
+                };
+                flips += assert_every_flip_is_detected(name, bytes, read);
+            }
+            for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".blob")) {
+                let number = name.trim_end_matches(".blob").parse().unwrap();
+                let file_bytes = blob::size_without_parity(bytes);
+                let read = |bytes: &[u8]| drop(blob::decode_file(number, bytes, file_bytes));
+                flips += assert_every_flip_is_detected(name, bytes, read);
+            }
+            assert!(flips > 4000, "only {flips} bytes of {version} were flipped");
+        }
+    }
 }

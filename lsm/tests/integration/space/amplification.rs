@@ -75,12 +75,6 @@ fn assert_peak_within(bound: f64, live_bytes: u64, loads: &[Load]) {
     }
 }
 
-#[test]
-#[ignore = "ci"]
-fn overwrites_of_200_mib_peak_within_3_times_the_live_data() {
-    assert_peak_within(3.0, 200 * MIB, &[puts(10_000), puts(600)]);
-}
-
 mod long {
     use super::*;
 
@@ -121,5 +115,11 @@ mod long {
     fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
         let many_writers = Load { writer_count: 64, ..puts(10_000) };
         assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600), many_writers]);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn overwrites_of_200_mib_peak_within_3_times_the_live_data() {
+        assert_peak_within(3.0, 200 * MIB, &[puts(10_000), puts(600)]);
     }
 }

@@ -120,42 +120,6 @@ fn the_first_write_after_a_delete_waits_for_its_space() {
 }
 
 #[test]
-#[ignore = "ci"]
-fn a_volume_that_is_70_percent_live_can_be_overwritten() {
-    for (value_bytes, limit) in VALUE_SIZES.into_iter().zip([Limit::Disk, Limit::Quota]) {
-        // With threads, the writer competes with the compactions for the space.
-        for background in [Background::Manual, Background::Threads] {
-            let disk = limit.disk();
-            let mut environment = Environment::manual(Arc::new(disk.clone()));
-            if background == Background::Threads {
-                (environment.background, environment.clock) =
-                    (background, Arc::new(SystemClock::new()));
-            }
-            let db = Db::open_in(environment, "/db", limit.options()).unwrap();
-            let (count, mut random) =
-                (CAPACITY * 7 / 10 / (value_bytes as u64 + 8), Random::new(2));
-            let mut versions = vec![0; count as usize];
-            for version in 0..3 * count {
-                let number = if version < count { version } else { random.below(count) };
-                let result = db.put(&scattered(number), &value(version, value_bytes));
-                result.unwrap_or_else(|error| panic!("{error}\n{}", db.stats()));
-                versions[number as usize] = version;
-                assert!(version % 64 > 0 || db.stats().disk_bytes <= CAPACITY, "{}", db.stats());
-            }
-            for (number, version) in versions.into_iter().enumerate() {
-                assert!(
-                    db.get(&scattered(number as u64)).unwrap().unwrap()
-                        == value(version, value_bytes)
-                );
-            }
-            let stats = db.stats();
-            assert!(stats.compaction_write_bytes < 12 * stats.user_bytes_written, "{stats}");
-            assert_eq!(disk.fault_count(), 0, "a write met a full disk");
-        }
-    }
-}
-
-#[test]
 fn marked_batches_have_a_bounded_share_of_the_reserve_and_leave_room_for_deletes() {
     let fixture = Limit::Disk.open();
     let (db, keyspace) = (&fixture.db, fixture.db.default_keyspace());
@@ -255,5 +219,49 @@ fn a_write_that_can_never_fit_fails_while_another_thread_deletes() {
             assert!(matches!(write.join().unwrap(), Err(Error::NoSpace { .. })));
         });
         assert!(db.stats().flush_count < 20, "{}", db.stats());
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn a_volume_that_is_70_percent_live_can_be_overwritten() {
+        for (value_bytes, limit) in VALUE_SIZES.into_iter().zip([Limit::Disk, Limit::Quota]) {
+            // With threads, the writer competes with the compactions for the space.
+            for background in [Background::Manual, Background::Threads] {
+                let disk = limit.disk();
+                let mut environment = Environment::manual(Arc::new(disk.clone()));
+                if background == Background::Threads {
+                    (environment.background, environment.clock) =
+                        (background, Arc::new(SystemClock::new()));
+                }
+                let db = Db::open_in(environment, "/db", limit.options()).unwrap();
+                let (count, mut random) =
+                    (CAPACITY * 7 / 10 / (value_bytes as u64 + 8), Random::new(2));
+                let mut versions = vec![0; count as usize];
+                for version in 0..3 * count {
+                    let number = if version < count { version } else { random.below(count) };
+                    let result = db.put(&scattered(number), &value(version, value_bytes));
+                    result.unwrap_or_else(|error| panic!("{error}\n{}", db.stats()));
+                    versions[number as usize] = version;
+                    assert!(
+                        version % 64 > 0 || db.stats().disk_bytes <= CAPACITY,
+                        "{}",
+                        db.stats()
+                    );
+                }
+                for (number, version) in versions.into_iter().enumerate() {
+                    assert!(
+                        db.get(&scattered(number as u64)).unwrap().unwrap()
+                            == value(version, value_bytes)
+                    );
+                }
+                let stats = db.stats();
+                assert!(stats.compaction_write_bytes < 12 * stats.user_bytes_written, "{stats}");
+                assert_eq!(disk.fault_count(), 0, "a write met a full disk");
+            }
+        }
     }
 }

@@ -62,12 +62,6 @@ fn a_full_volume_with_100_keyspaces_is_half_data_and_can_be_emptied() {
     assert_usable(16 * MIB, 100);
 }
 
-#[test]
-#[ignore = "ci"]
-fn a_full_volume_with_500_keyspaces_is_half_data_and_can_be_emptied() {
-    assert_usable(64 * MIB, 500);
-}
-
 fn open_with_large_manifest(options: &Options) -> Fixture {
     let fixture = Fixture::new(options);
     for index in 0..500 {
@@ -112,4 +106,14 @@ fn a_manifest_that_is_larger_than_the_free_space_is_rewritten() {
     fixture.db.delete_range(long_key(40)..long_key(41)).unwrap();
     fixture.db.flush().unwrap();
     assert_eq!(file_bytes(&fixture, "MIRROR"), file_bytes(&fixture, "MANIFEST"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn a_full_volume_with_500_keyspaces_is_half_data_and_can_be_emptied() {
+        assert_usable(64 * MIB, 500);
+    }
 }

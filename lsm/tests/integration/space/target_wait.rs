@@ -119,12 +119,6 @@ fn check_writes_above_the_target(mut options: Options, blocked: Blocked) {
     });
 }
 
-#[test]
-#[ignore = "ci"]
-fn writes_wait_and_continue_while_compactions_are_blocked() {
-    check_writes_above_the_target(Options::default(), Blocked::Automatic);
-}
-
 mod long {
     use super::*;
 
@@ -143,5 +137,11 @@ mod long {
         check_writes_above_the_target(options.clone(), Blocked::Automatic);
         // No shared thread works for the database, so the writer also deletes obsolete files.
         check_writes_above_the_target(options, Blocked::Manual);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn writes_wait_and_continue_while_compactions_are_blocked() {
+        check_writes_above_the_target(Options::default(), Blocked::Automatic);
     }
 }

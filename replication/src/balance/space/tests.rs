@@ -343,29 +343,40 @@ fn copies_to_new_nodes_are_no_fast_growth_of_a_large_cluster() {
     assert!((0.003..0.004).contains(&fixture.policy.growth));
 }
 
-#[test]
-#[ignore = "ci"]
-fn moves_end_and_never_make_the_fullest_disk_fuller() {
-    let mut changed_count = 0;
-    for seed in 0..100 {
-        let mut random = Random::scrambled(seed);
-        let (node_count, rack_count) = (4 + random.below(5), 1 + random.below(4));
-        let racks: String =
-            (0..node_count).map(|_| char::from(b'a' + random.below(rack_count) as u8)).collect();
-        let capacities: Vec<u64> = (0..node_count).map(|_| 100 << random.below(5)).collect();
-        let tablet_count = 8 << random.below(3);
-        let sizes = (0..tablet_count).map(|_| 1 + random.below(600 / tablet_count)).collect();
-        let mut fixture = Fixture::new(&racks, &capacities, sizes);
-        let percent_max = |fixture: &Fixture| {
-            fixture.used_mib().iter().zip(&capacities).map(|it| 100 * it.0 / it.1).max().unwrap()
-        };
-        let before = percent_max(&fixture);
-        fixture.pass(300);
-        let plan_count = fixture.plan_count;
-        fixture.pass(100);
-        assert_eq!(fixture.plan_count, plan_count, "seed {seed}");
-        assert!(percent_max(&fixture) <= before, "seed {seed}");
-        changed_count += usize::from(plan_count > 0);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn moves_end_and_never_make_the_fullest_disk_fuller() {
+        let mut changed_count = 0;
+        for seed in 0..100 {
+            let mut random = Random::scrambled(seed);
+            let (node_count, rack_count) = (4 + random.below(5), 1 + random.below(4));
+            let racks: String = (0..node_count)
+                .map(|_| char::from(b'a' + random.below(rack_count) as u8))
+                .collect();
+            let capacities: Vec<u64> = (0..node_count).map(|_| 100 << random.below(5)).collect();
+            let tablet_count = 8 << random.below(3);
+            let sizes = (0..tablet_count).map(|_| 1 + random.below(600 / tablet_count)).collect();
+            let mut fixture = Fixture::new(&racks, &capacities, sizes);
+            let percent_max = |fixture: &Fixture| {
+                fixture
+                    .used_mib()
+                    .iter()
+                    .zip(&capacities)
+                    .map(|it| 100 * it.0 / it.1)
+                    .max()
+                    .unwrap()
+            };
+            let before = percent_max(&fixture);
+            fixture.pass(300);
+            let plan_count = fixture.plan_count;
+            fixture.pass(100);
+            assert_eq!(fixture.plan_count, plan_count, "seed {seed}");
+            assert!(percent_max(&fixture) <= before, "seed {seed}");
+            changed_count += usize::from(plan_count > 0);
+        }
+        assert!(changed_count > 20, "{changed_count}");
     }
-    assert!(changed_count > 20, "{changed_count}");
 }

@@ -85,26 +85,6 @@ fn check_balance(cluster: &Cluster) {
     }
 }
 
-#[test]
-#[ignore = "ci"]
-fn three_nodes_grow_to_300_that_are_within_a_fifth_of_the_mean() {
-    for engine in ["quorum", RAFT] {
-        let (mut random, mut in_flight) = (SimRandom::new(1), Vec::new());
-        let mini = grow(engine, 300, |mini| {
-            // Reports arrive a tick late, and some are lost.
-            for report in std::mem::replace(&mut in_flight, reports(&mini.cluster)) {
-                if random.per_mille(900) {
-                    mini.command(&report);
-                }
-            }
-        });
-        assert_eq!(
-            (keyspace(&mini.cluster).first_tablets().count(), count(&mini.cluster)),
-            (8, 1024)
-        );
-    }
-}
-
 /// Grows a cluster of running nodes under writes, and reads every key back.
 fn grow_with_data(engine: &str, node_count: u32) {
     let mut keys = Vec::new();
@@ -156,5 +136,25 @@ mod long {
     #[ignore = "runs 300 nodes in one thread"]
     fn running_raft_nodes_keep_their_keys_while_they_grow_to_300() {
         grow_with_data(RAFT, 300);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn three_nodes_grow_to_300_that_are_within_a_fifth_of_the_mean() {
+        for engine in ["quorum", RAFT] {
+            let (mut random, mut in_flight) = (SimRandom::new(1), Vec::new());
+            let mini = grow(engine, 300, |mini| {
+                // Reports arrive a tick late, and some are lost.
+                for report in std::mem::replace(&mut in_flight, reports(&mini.cluster)) {
+                    if random.per_mille(900) {
+                        mini.command(&report);
+                    }
+                }
+            });
+            assert_eq!(
+                (keyspace(&mini.cluster).first_tablets().count(), count(&mini.cluster)),
+                (8, 1024)
+            );
+        }
     }
 }
