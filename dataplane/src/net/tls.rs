@@ -25,7 +25,7 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error as TlsError,
-    RootCertStore, ServerConfig, SignatureScheme,
+    NamedGroup, RootCertStore, ServerConfig, SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -222,7 +222,16 @@ fn load_roots(path: &Path) -> Result<RootCertStore> {
         yet"
 )]
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
+    let mut provider = tokio_rustls::rustls::crypto::ring::default_provider();
+    // The provider prefers P-384, which takes many times the CPU time of X25519.
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+    Arc::new(provider)
+}
+
+/// Makes the outgoing connections of this process use the same provider as its ports, unless the
+/// process already has one.
+pub fn install_provider() {
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
 }
 
 fn build_acceptor(

@@ -112,6 +112,7 @@ impl Serve {
 /// `--help`, it exits the process instead. A node that must rejoin its cluster after corruption
 /// executes the program again, with the same arguments.
 pub fn run_command_line() -> ExitCode {
+    treering_dataplane::net::tls::install_provider();
     Program::parse().run_as(true)
 }
 

@@ -3,7 +3,7 @@
 use super::node::{NodeProcess, run, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use treering_server::base::wire::v1::StatusRequest;
@@ -148,6 +148,26 @@ fn client_needs_a_certificate_and_a_token_with_permission() {
     assert_eq!(node.cli_ok(&[&["get", "oak"], &credentials[..]].concat()), "600 years\n");
     let error = node.cli_err(&[&["keyspace", "create", "forest"], &credentials[..]].concat());
     assert!(error.contains("lacks the required permission (admin)"), "{error}");
+}
+
+#[test]
+fn handshake_starts_with_the_cheapest_key_exchange() {
+    // The group's ID and the length of its key, as in the extension `key_share`.
+    const X25519_SHARE: [u8; 4] = [0, 0x1d, 0, 32];
+    let authority = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&authority, CertificateAuthority::new().pem).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (sender, hello) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let mut bytes = [0; 4096];
+        let length = listener.accept().unwrap().0.read(&mut bytes).unwrap();
+        sender.send(bytes[..length].to_vec()).unwrap();
+    });
+    let output =
+        run(&["status", "--node", &address, "--tls-ca", authority.path().to_str().unwrap()]);
+    let hello = hello.try_recv().unwrap_or_else(|_| panic!("{output:?}"));
+    assert!(hello.windows(4).any(|it| it == X25519_SHARE), "{hello:?}");
 }
 
 #[test]
