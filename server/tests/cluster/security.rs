@@ -164,8 +164,7 @@ fn handshake_starts_with_the_cheapest_key_exchange() {
         let length = listener.accept().unwrap().0.read(&mut bytes).unwrap();
         sender.send(bytes[..length].to_vec()).unwrap();
     });
-    let output =
-        run(&["status", "--node", &address, "--tls-ca", authority.path().to_str().unwrap()]);
+    let output = run(&["status", "--node", &address, "--ca", authority.path().to_str().unwrap()]);
     let hello = hello.try_recv().unwrap_or_else(|_| panic!("{output:?}"));
     assert!(hello.windows(4).any(|it| it == X25519_SHARE), "{hello:?}");
 }
