@@ -52,6 +52,8 @@ pub(crate) struct Dispatcher {
     pub(crate) targets: Mutex<Vec<usize>>,
     /// True while the operations start at a fraction of their rate.
     is_throttled: AtomicBool,
+    /// True while no operation starts.
+    is_paused: AtomicBool,
     is_stopped: AtomicBool,
 }
 
@@ -63,6 +65,7 @@ impl Dispatcher {
             connections: (0..MACHINE_COUNT).map(Connection::new).collect(),
             targets: Mutex::default(),
             is_throttled: AtomicBool::new(false),
+            is_paused: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
         })
     }
@@ -89,6 +92,9 @@ impl Dispatcher {
             while let Some(result) = tasks.try_join_next() {
                 result.expect("a client does not panic");
             }
+            if self.is_paused.load(SeqCst) {
+                continue;
+            }
             let newest = self.now().as_secs() / GENERATION.as_secs();
             let generation = if random.one_in(5) { random.below(newest + 1) } else { newest };
             let number = generation * ACTIVE_KEY_COUNT + random.below(ACTIVE_KEY_COUNT);
@@ -103,6 +109,11 @@ impl Dispatcher {
     /// Lowers or restores the rate, to leave CPU time for other requests.
     pub(crate) fn set_throttled(&self, is_throttled: bool) {
         self.is_throttled.store(is_throttled, SeqCst);
+    }
+
+    /// Pauses or resumes the workloads. The operations in flight continue.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, SeqCst);
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -29,10 +29,20 @@ const LOADER_COUNT: u64 = 16;
 /// A new key is written this often, whether or not the earlier ones have finished.
 const INTERVAL: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// With less idle CPU time, requests queue behind the other workloads, so a slow write is measured
+/// again without them.
+const SHARED_IDLE_PERCENT_MIN: u64 = 20;
 const REWRITTEN_PERCENT_MAX: f64 = 5.0;
 /// The counters of all bytes that a node passes to its storage engine.
 const WRITE_METRICS: [&str; 2] =
     ["treering_engine_written_bytes_total ", "treering_engine_bulk_loaded_bytes_total "];
+
+/// Whether the other workloads run during a measurement.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Workloads {
+    Running,
+    Paused,
+}
 
 /// What a period of requests has cost.
 struct Period {
@@ -51,13 +61,18 @@ struct Subject {
 
 pub(super) fn run(injector: &mut Injector<'_>) -> Result<()> {
     for engine in injector.cluster.engines.clone() {
-        grow(injector, engine)?;
+        if !grow(injector, engine, Workloads::Running)? {
+            injector.cluster.dispatcher.set_paused(true);
+            grow(injector, engine, Workloads::Paused)?;
+            injector.cluster.dispatcher.set_paused(false);
+        }
     }
     injector.count(Trial::Growth, true);
     Ok(())
 }
 
-fn grow(injector: &mut Injector<'_>, engine: Engine) -> Result<()> {
+/// Returns false if a write was slow, and the other workloads may have been the cause.
+fn grow(injector: &mut Injector<'_>, engine: Engine, workloads: Workloads) -> Result<bool> {
     let (cluster, name) = (&mut *injector.cluster, format!("growing-{}", engine.name()));
     cluster.create_keyspace(&name, engine, FIRST_COUNT)?;
     cluster.wait("the cluster to come to rest", |cluster| cluster.status_at_rest().map(drop))?;
@@ -79,9 +94,10 @@ fn grow(injector: &mut Injector<'_>, engine: Engine) -> Result<()> {
     let data_bytes = LOADED_COUNT * LOADED_VALUE_BYTES * REPLICATION_FACTOR as u64;
     let extra_bytes = growth.written_bytes as f64 - control.written_bytes as f64;
     let percent = 100.0 * extra_bytes / data_bytes as f64;
+    let suffix = if workloads == Workloads::Paused { ", other workloads paused" } else { "" };
     let text = format!(
         "Growth of {} in {split_s:.1} s: longest write {} ms ({} ms afterwards), {percent:.1}% \
-         rewritten, CPUs {}% idle",
+         rewritten, CPUs {}% idle{suffix}",
         engine.name(),
         growth.longest_write.as_millis(),
         control.longest_write.as_millis(),
@@ -91,14 +107,17 @@ fn grow(injector: &mut Injector<'_>, engine: Engine) -> Result<()> {
     if percent >= REWRITTEN_PERCENT_MAX {
         tally.violations.push(format!("Rewritten: {text}"));
     }
+    tally.measurements.push(text.clone());
     if growth.longest_write > PAUSE_MAX {
+        if workloads == Workloads::Running && growth.idle_percent < SHARED_IDLE_PERCENT_MIN {
+            return Ok(false);
+        }
         match growth.idle_percent < IDLE_PERCENT_MIN || control.longest_write > PAUSE_MAX {
-            true => tally.undecided.push(text.clone()),
+            true => tally.undecided.push(text),
             false => tally.violations.push(format!("Unavailable: {text}")),
         }
     }
-    tally.measurements.push(text);
-    Ok(())
+    Ok(true)
 }
 
 /// Requires that every replica has done the background work of the splits.
